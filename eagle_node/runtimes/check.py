@@ -225,10 +225,11 @@ class _RuntimeCheck:
         if is_podman and registries_conf.hides_signatures(self._files, self._mirror.url):
             text = "it finds no signatures through the node, so pulls that need one fail"
             yield error(runtime, text, self._install)
-        own = Path.home() / ".config/containers/registries.conf"
-        if runtime is Runtime.PODMAN and self._files.is_this_host and exists(own):
-            text = f"this user's podman reads {own} instead of /etc/containers"
-            yield warning(runtime, text, f"move what you need to /etc, and remove {own}")
+        for name in ("registries.conf", "registries.d"):
+            own = Path.home() / ".config/containers" / name
+            if runtime is Runtime.PODMAN and self._files.is_this_host and exists(own):
+                text = f"this user's podman reads {own} instead of /etc/containers"
+                yield warning(runtime, text, f"move what you need to /etc, and remove {own}")
 
     def _check_bypasses(
         self, images: Mapping[str, str], findings: Sequence[Finding], docker_info: Mapping[str, Any]
@@ -244,7 +245,8 @@ class _RuntimeCheck:
                 used.append(docker.HUB)
         named = {each.remedy.rpartition("--registry ")[2] for each in findings}
         for name in dict.fromkeys(used):
-            if name in named or is_host_local(name) or self._is_mirrored(name):
+            is_explained = any(x.text.startswith(f"pulls from {name} do not") for x in findings)
+            if name in named or is_explained or is_host_local(name) or self._is_mirrored(name):
                 continue
             remedy = f"{self._install} --registry {name}"
             if runtime is Runtime.DOCKER and name != docker.HUB:

@@ -84,6 +84,11 @@ class _RegistryTable(Struct, frozen=True):
         """The location that clients ask the node at ``url`` for."""
         return str(self.substitute(url).get("location", self.location))
 
+    def sources(self, url: str) -> list[str]:
+        """The locations from which clients pull without the node at ``url``."""
+        mirrors = (str(each).rstrip("/") for each in self.mirrors)
+        return [*(x for x in mirrors if not is_own_node(f"http://{x}", url)), self.location]
+
 
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
     """The plan; `MirrorError` when a file cannot be merged with ours. Earlier installs are kept."""
@@ -100,7 +105,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     tables = _effective_tables(after)
     others = _tables_of_other_users(files)
     signed = signatures.Signatures(files)
-    at_node = {}
+    at_node: dict[str, str] = {}
     ours = []
     plan = InstallPlan()
     spares_apptainer = _has_apptainer(files)
@@ -109,8 +114,9 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     for name in registries:
         table = tables.get(name)
         location = table.served_location(mirror.url) if table else name
+        sources = table.sources(mirror.url) if table else [name]
         why = _why_no_mirror(name, tables, others, mirror.url)
-        if why := why or signed.why_no_mirror(name, location):
+        if why := why or signed.why_no_mirror(name, sources):
             plan.notes.append(f"pulls from {name} do not use the node: {why}")
             continue
         substitute = table.substitute(mirror.url) if table else {}
@@ -128,7 +134,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             ours += _mirror_lines(added)
         elif _location_at_node(mirror.url, location) not in table.mirrors:
             after[table.path] = _with_mirror(after[table.path] or b"", table, added)
-        at_node[location] = _location_at_node(mirror.url, location)
+        at_node |= dict.fromkeys(sources, _location_at_node(mirror.url, location))
         host = location.partition("/")[0]
         is_insecure = bool(substitute.get("insecure"))
         plan.upstreams.append(_upstream(files, host, mirror.url, is_insecure=is_insecure))
@@ -194,11 +200,13 @@ def _matches(prefix: str, name: str) -> bool:
 def hides_signatures(files: HostFiles, url: str) -> bool:
     """Whether clients miss signatures through the node at ``url``. Raises `MirrorError`."""
     signed = signatures.Signatures(files)
-    places = locations(files, url)
-    names = mirrored(files, url, Runtime.PODMAN)
-    if any(signed.why_no_mirror(name, places[name]) for name in names):
-        return True
-    at_node = {places[name]: _location_at_node(url, places[name]) for name in names}
+    tables = _current_tables(files)
+    at_node: dict[str, str] = {}
+    for name in mirrored(files, url, Runtime.PODMAN):
+        sources = tables[name].sources(url)
+        if signed.why_no_mirror(name, sources):
+            return True
+        at_node |= dict.fromkeys(sources, _location_at_node(url, tables[name].served_location(url)))
     change = signed.change(at_node, Runtime.PODMAN)
     return change.after not in (None, change.current)
 

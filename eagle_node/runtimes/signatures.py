@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from eagle_node.runtimes import toml_blocks
@@ -40,19 +40,22 @@ class Signatures:
                 self._scopes.setdefault(str(scope), table(scopes, scope))
         self._policy: Document = {}
         for path in files.glob(*_POLICIES)[:1]:
-            with suppress(ValueError, TypeError, RecursionError):  # then no client pulls at all
+            with suppress(
+                MirrorError, ValueError, TypeError, RecursionError
+            ):  # no client pulls then
                 self._policy = dict(json.loads(files.read(path) or b""))
 
-    def why_no_mirror(self, name: str, location: str) -> str:
-        """Why images of ``name``, which are at ``location``, would lose signatures; else empty."""
+    def why_no_mirror(self, name: str, locations: Sequence[str]) -> str:
+        """Why images of ``name``, which are at ``locations``, would lose signatures; else empty."""
         stored = [x for x, settings in self._scopes.items() if any(map(settings.get, _LOOKASIDE))]
-        scopes = [each for each in stored if _overlaps(each, location)] or self._signed_by_gpg(name)
+        scopes = [x for x in stored if any(_overlaps(x, each) for each in locations)]
+        scopes += self._signed_by_gpg(name)
         if not scopes:
             return ""
         return f"the signatures of {scopes[0]} are in a lookaside store, which no mirror can use"
 
     def change(self, at_node: Mapping[str, str], runtime: Runtime) -> Change:
-        """The change of `OURS`. ``at_node`` has the node's name of each mirrored location."""
+        """The change of `OURS`. ``at_node`` has the node's name for each location of its images."""
         settings: dict[str, bool] = {}
         for scope in sorted(self._scopes, key=_precedence):
             if not isinstance(is_on := self._scopes[scope].get(_ATTACHMENTS), bool):
@@ -68,6 +71,10 @@ class Signatures:
             if name not in self._scopes and name.isprintable()  # no client takes a scope twice
         ]
         after = toml_blocks.original(self._files, OURS)
+        if lines and "docker" in _parse(after, OURS):
+            raise MirrorError(
+                f"{OURS} has settings that were written by hand; give it another name"
+            )
         if lines:
             after = toml_blocks.appended(after, ["docker:", *lines])
         return toml_blocks.change(self._files, OURS, runtime, after)
@@ -106,7 +113,8 @@ def _parse(content: bytes | None, path: str) -> Document:
     import yaml
 
     try:
-        document = yaml.safe_load(content or b"")
+        # Go's parser takes tabs before a comment, and ignores further documents.
+        document = next(yaml.safe_load_all((content or b"").expandtabs()), None)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         reason = " ".join(str(error).split())
         raise MirrorError(f"{path} is not YAML ({reason}); fix it first") from error

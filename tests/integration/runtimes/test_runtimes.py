@@ -259,6 +259,10 @@ async def test_skopeo_gets_the_same_signatures_with_the_mirror(
     assert await signatures() == 0
     await machine.mirror("install", *flags)
     assert await signatures() == 1
+    settings.write_text(f"docker:\n  {NAME}:\n    use-sigstore-attachments: true")
+    await machine.mirror("install", *flags)
+    assert f"images of {NAME} are pulled through the node" in await machine.mirror("check", *flags)
+    assert not any("mirror-check" in str(each) for each in await here.registry.accesses())
     settings.write_text(f"docker:\n  {APP}:\n    lookaside: https://signatures.example")
     assert "are in a lookaside store" in await machine.mirror("install", *flags)
     assert "does not pull through the node" in await machine.mirror("show", *flags[:4])

@@ -65,9 +65,26 @@ def test_a_registry_with_signatures_in_a_lookaside_store_gets_no_mirror(
     assert any("lookaside store" in note for note in plan.notes) != has_mirror
 
 
-def test_a_file_that_is_no_yaml_is_named() -> None:
-    with pytest.raises(MirrorError, match=f"^{SITE} is not YAML"):
-        plan_for(Runtime.PODMAN, {SITE: "docker: ["})
+def test_the_setting_of_a_sites_mirror_counts_too() -> None:
+    table = '[[registry]]\nlocation = "r.test"\n[[registry.mirror]]\nlocation = "m.test/r"\n'
+    contents = {"/etc/containers/registries.conf": table, SITE: with_attachments({"m.test": True})}
+    found = yaml.safe_load(written(plan_for(Runtime.PODMAN, contents, "r.test"))[OURS])
+    assert found == {"docker": {f"{NODE}/r.test": {ATTACHMENTS: True}}}
+
+
+@pytest.mark.parametrize("end", ["\t# why", "\n---\n"])
+def test_yaml_that_only_go_takes_is_read(end: str) -> None:
+    text = f"docker:\n  r.test:\n    {ATTACHMENTS}: true{end}"
+    assert OURS in written(plan_for(Runtime.PODMAN, {SITE: text}, "r.test"))
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "why"),
+    [(SITE, "docker: [", "is not YAML"), (OURS, with_attachments({"quay.io": True}), "by hand")],
+)
+def test_a_file_that_is_in_the_way_is_named(path: str, text: str, why: str) -> None:
+    with pytest.raises(MirrorError, match=f"^{path} .*{why}"):
+        plan_for(Runtime.PODMAN, {path: text})
 
 
 def test_the_file_goes_with_the_uninstall(tmp_path: Path) -> None:
