@@ -173,6 +173,8 @@ def _own_address(config: Config) -> str:
     port = config.peer_port
     if running := running_node(config.data_dir):
         port = running.ports.get("peer", port)
+        with suppress(EagleError):  # it may have followed its members to another network
+            host = asyncio.run(_status(config)).node.address
     return host if port == PEER_PORT else str(Address(host, port))
 
 

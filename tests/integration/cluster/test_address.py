@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from pathlib import Path
 
@@ -79,15 +80,22 @@ async def test_a_first_node_tells_a_new_host_its_address_on_their_common_network
     async with network(["first", "new"]) as net:
         first, new = net.hosts
         await first.ip(*SECOND_INTERFACE)
-        flags = ("--role=auto", DEFAULT_PORT, *cluster_key(tmp_path / "key"))
+        flags = ["--role=auto", DEFAULT_PORT, *cluster_key(tmp_path / "key")]
         async with eagle_node(tmp_path / "first", *flags, on=first, advertise=False) as node:
             assert (await node.status())["node"]["address"] == "10.99.0.1"
             token = JoinToken.issue(load_key_file(tmp_path / "key"), int(time.time()) + 600)
             config = write(tmp_path / "new" / "config.toml", 'data-dir = "data"\n')
             words = ["join", first.address, token.text, "--config", str(config)]
             await run([*EAGLE_NODE, *words], namespace=new.namespace)
-        [target] = load({}, file=str(config), environment={}).join
-        assert str(target) == f"{first.address}:{PEER_PORT}"
+            [target] = load({}, file=str(config), environment={}).join
+            assert str(target) == f"{first.address}:{PEER_PORT}"
+            flags = [DEFAULT_PORT, f"--config={config}"]
+            async with eagle_node(tmp_path / "new", *flags, on=new, advertise=False):
+                await node.until_status(lambda status: status["node"]["address"] == first.address)
+                text = 'data-dir = "first/data"\ncluster-key-file = "key"\n'
+                words = ["token", "--json", "--config", str(write(tmp_path / "first.toml", text))]
+                printed = await run([*EAGLE_NODE, *words], namespace=first.namespace)
+                assert json.loads(printed.stdout)["address"] == first.address
 
 
 @pytest.mark.slow
