@@ -235,6 +235,8 @@ class Webhooks:
         self._nodes = nodes
         self._senders = RateLimiter(monotonic)
         self._unauthenticated = RateLimiter(monotonic)
+        self._has_warned = False
+        """Whether a wrong token was logged, and no right one has come since."""
 
     def app(self) -> web.Application:
         """The routes of all webhooks. Each also exists below ``/t/TOKEN``."""
@@ -262,8 +264,13 @@ class Webhooks:
             raise ApiError("without a token the body must be a JSON type", status=415)
         if self._token is None or await _has_token(request, self._token):
             self._senders.take()
+            self._has_warned = False
             return
         self._unauthenticated.take()
+        if not self._has_warned:
+            self._has_warned = True
+            why = "it lacks the token of --webhook-token-file"
+            log.warning("webhook from %s: nothing is preheated: %s", request.remote, why)
         raise ApiError(
             "this listener needs the token in the node's --webhook-token-file",
             status=401,

@@ -132,6 +132,7 @@ async def test_a_job_needs_the_token_and_a_configured_registry(tmp_path: Path, b
     async with eagle_node(tmp_path, *flags(tmp_path, base)) as node:
         for path in (JOBS, "/v1/notifications", "/v1/harbor", "/registry/notifications"):
             assert (await http.request("POST", base + path, data=body)).status == 401
+        assert node.log().count("webhook from 127.0.0.1: nothing is preheated") == 1
         for token, status, text in ((TOKEN, 400, "254 is not a configured"), ("x", 401, "token")):
             signature = hmac.new(token.encode(), body, "sha256").hexdigest()
             basic = b64encode(f"user:{token}".encode()).decode()
