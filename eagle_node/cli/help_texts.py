@@ -206,7 +206,7 @@ examples:
 Configure the runtimes to pull through the node:
   containerd    /etc/containerd/certs.d/*/hosts.toml, config_path in config.toml
   docker        /etc/docker/daemon.json, certs.d/docker.io/hosts.toml
-  podman, crio  /etc/containers/registries.conf.d
+  podman, crio  /etc/containers/registries.conf.d, registries.d
   k3s, rke2     /etc/rancher/*/registries.yaml
   buildkit      /etc/buildkit/buildkitd.toml
 If a runtime reaches a registry by another address, with a private CA or through

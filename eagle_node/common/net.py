@@ -312,7 +312,7 @@ def route_source(target: Address) -> str:
     family, _, _, _, where = socket.getaddrinfo(target.host, target.port, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         if family == socket.AF_INET6:
-            with suppress(OSError):  # gVisor lacks the option
+            with suppress(OSError):  # a sandbox may lack the option
                 probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC)
         probe.connect(where)
         return str(probe.getsockname()[0])
