@@ -64,8 +64,8 @@ async def test_a_node_advertises_no_container_bridge_and_no_temporary_address() 
         await host.ip("link set docker0 up")
         with entered(host.namespace):
             assert advertised_host(Config()) == "fd00::1"
-        settings = ["net.ipv6.conf.eth0.accept_dad=0", "net.ipv6.conf.eth0.use_tempaddr=2"]
-        await run(["sysctl", *settings], namespace=host.namespace)
+        script = "cd /proc/sys/net/ipv6/conf/eth0 && echo 0 >accept_dad && echo 2 >use_tempaddr"
+        await run(["sh", "-c", script], namespace=host.namespace)
         await host.ip("address change fd00::1/64 dev eth0 nodad mngtmpaddr")
         listing = ["ip", "-6", "address", "show", "temporary", "-tentative"]
         await until_value(lambda: run(listing, namespace=host.namespace), lambda done: done.stdout)
