@@ -98,7 +98,6 @@ async def test_a_first_node_tells_a_new_host_its_address_on_their_common_network
                 assert json.loads(printed.stdout)["address"] == first.address
 
 
-@pytest.mark.slow
 async def test_a_second_node_stays_on_the_network_by_which_it_has_joined(tmp_path: Path) -> None:
     """The first one never moves here, which stands for the seconds until it does."""
     async with site(tmp_path, "--role=auto", DEFAULT_PORT, hosts=["a", "b"]) as here:
