@@ -329,7 +329,7 @@ class DockerCredentials:
             if process.returncode is None:
                 with suppress(ProcessLookupError):
                     kill(process.pid, signal.SIGKILL)
-                with suppress(TimeoutError):  # one may have left the group
+                with suppress(TimeoutError):  # a surviving child keeps the pipe open
                     await asyncio.wait_for(process.wait(), _MIN_HELPER_AGE_S)
         if process.returncode != 0:
             if b"credentials not found" in output:  # docker-credential-helpers, error.go

@@ -390,7 +390,7 @@ class _RuntimeCheck:
         if found.level is Level.OK:
             return [found]
         remedy = f"{proxy.path} gives {runtime} a proxy; if the node lacks it: {_SET_PROXY}"
-        return [warning(runtime, found.text, remedy)]  # nobody here may need Docker Hub
+        return [warning(runtime, found.text, remedy)]  # this host may never use Docker Hub
 
     def _is_proxied(self, registry: str) -> bool:
         """Whether the node is Docker's HTTPS proxy for it, and not its mirror."""

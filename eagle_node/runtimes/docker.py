@@ -26,11 +26,7 @@ from eagle_node.common.net import is_host_local, parse_address
 from eagle_node.config.values import HTTPS_PORT, default_registry_url
 from eagle_node.registry.endpoints import in_no_proxy
 from eagle_node.runtimes import containerd, proxy_variables, toml_blocks
-from eagle_node.runtimes.node_tables import (
-    is_own_node,
-    upstream_of,
-    with_mirrors,
-)
+from eagle_node.runtimes.node_tables import is_own_node, upstream_of, with_mirrors
 from eagle_node.runtimes.proxy_variables import EXCEPTIONS, HTTP, HTTPS, Variable, is_node
 from eagle_node.runtimes.system_files import (
     BACKUP_DIRECTORY,
