@@ -466,8 +466,8 @@ class RegistryClient(RegistryApi):
         """The response to a read, whatever its status. A GET or HEAD ``follows`` redirects.
 
         A POST with a ``body`` must change nothing, because it may be sent twice. As in containerd,
-        the first mirror that succeeds is used; after any other outcome the next one is asked, and
-        at last the registry.
+        the first mirror that succeeds is used; after any other outcome or a timeout the next one is
+        asked, and at last the registry.
         """
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
@@ -485,12 +485,20 @@ class RegistryClient(RegistryApi):
             quota=resource.quota,
         )
         async with AsyncExitStack() as held:
-            for mirror in self._mirrors_for(resource):
-                if reply := await self._ask_mirror(mirror, request, resource, held):
-                    yield reply
-                    return
-            sending = self._send(request, resource.credentials, protection_space=repository.name)
-            yield await held.enter_async_context(sending)
+
+            async def ask_registry() -> Reply:
+                return await held.enter_async_context(
+                    self._send(request, resource.credentials, protection_space=repository.name)
+                )
+
+            mirrors = [
+                (each.name, partial(self._ask_mirror, each, request, resource, held))
+                for each in self._mirrors_for(resource)
+            ]
+            if mirrors:
+                yield await self._waiter.first_success(mirrors, ask_registry)
+            else:
+                yield await ask_registry()
 
     def _mirrors_for(self, resource: Resource) -> list[RegistryEndpoint]:
         """A silent one is left out, until that is forgotten or it has answered a ping."""

@@ -15,23 +15,27 @@ Only time in which this process runs counts.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Coroutine
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from contextlib import AsyncExitStack, suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Denied, EagleError, NoResponse
-from eagle_node.common.tasks import TaskSet
+from eagle_node.common.tasks import TaskSet, background
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.health import RegistryHealth
 from eagle_node.registry.names import Repository
 from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
+log = logging.getLogger(__name__)
 T = TypeVar("T")
 S = TypeVar("S")
+Ask = Callable[[], Coroutine[Any, Any, Reply | None]]
+"""Sends a request to one server. It returns None, or raises `EagleError`, without a reply."""
 PING_AFTER_S = 2.0
 """A registry with an open request is pinged after this time without any response. One that works
 answers within a second."""
@@ -101,6 +105,34 @@ class Waiter:
             for each in attempts:
                 each.cancel()
                 each.add_done_callback(_close_reply)
+
+    async def first_success(self, mirrors: Sequence[tuple[str, Ask]], registry: Ask) -> Reply:
+        """The first successful reply of the named ``mirrors``, else the outcome of ``registry``.
+
+        The next server is asked after a failure, or after ``--registry-timeout``. The earlier
+        request then goes on, because a site may reach only that mirror. If a later server succeeds
+        first, the mirror is silent.
+        """
+        asked: list[asyncio.Task[Reply | None]] = []
+        timeout_s = self._transport.timeout_s
+        async with AsyncExitStack() as running:
+            for ask in (*(ask for _, ask in mirrors), registry):
+                asked.append(await running.enter_async_context(background(ask(), name="read")))
+                with suppress(TimeoutError):
+                    async with clock.timeout(timeout_s):
+                        await _until_success(asked, or_end_of=asked[-1:])
+                if any(map(_has_succeeded, asked)):
+                    break
+            await _until_success(asked, or_end_of=asked)
+            final = next(filter(_has_succeeded, asked), asked[-1])
+            for (name, _), task in zip(mirrors, asked[: asked.index(final)], strict=False):
+                if not task.done():
+                    reason = f"mirror {name}: no data for {timeout_s:.0f} s"
+                    log.info("%s; another server has answered", reason)
+                    self._health.fell_silent(name, reason)
+        reply = final.result()
+        assert reply is not None
+        return reply
 
     async def fresh_or_stale(
         self,
@@ -213,6 +245,21 @@ def ping_of(request: RegistryRequest) -> RegistryRequest:
 
 def _no_data(request: RegistryRequest, seconds: float) -> NoResponse:
     return NoResponse(f"{request.name}: no data for {seconds:.0f} s")
+
+
+async def _until_success(
+    asked: Collection[asyncio.Task[Reply | None]], *, or_end_of: Collection[asyncio.Future[Any]]
+) -> None:
+    while not any(map(_has_succeeded, asked)) and not all(each.done() for each in or_end_of):
+        running = [each for each in asked if not each.done()]
+        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _has_succeeded(request: asyncio.Task[Reply | None]) -> bool:
+    if not request.done() or isinstance(request.exception(), EagleError):
+        return False
+    reply = request.result()
+    return reply is not None and reply.status < 400
 
 
 def _close_reply(attempt: asyncio.Task[Reply]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -12,16 +13,17 @@ from eagle_node.registry.credentials import basic
 from tests.support import http, write
 from tests.support.images import random_image
 from tests.support.node import EAGLE_NODE, ELECTED, eagle_node
-from tests.support.origin import NAME, Origin, scripted_origin
+from tests.support.origin import CLOSING, NAME, Origin, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, refusal
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import site
+from tests.support.waiting import until
 
 
-def _only_through(mirror: Origin, directory: Path) -> str:
-    """The flag of a node that reaches ``mirror``, but not its registry."""
-    table = f'[[registry]]\nname = "{NAME}"\nurl = "http://127.0.0.1:1"\n'
+def _through(mirror: Origin, directory: Path, registry_url: str = "http://127.0.0.1:1") -> str:
+    """The flag of a node that asks ``mirror`` first. By default it cannot reach its registry."""
+    table = f'[[registry]]\nname = "{NAME}"\nurl = "{registry_url}"\n'
     table += f'[[registry.mirror]]\nurl = "{mirror.url}"\n'
     return f"--config={write(directory / 'node.toml', table)}"
 
@@ -40,7 +42,7 @@ async def test_without_a_key_the_login_for_a_mirror_serves_only_the_nodes_own_cl
         return web.Response(status=401, headers={"WWW-Authenticate": "Basic"})
 
     async with scripted_origin(guard) as mirror:
-        config = _only_through(mirror, tmp_path)
+        config = _through(mirror, tmp_path)
         auths = {mirror.host: {"username": "node", "password": "secret"}}
         login = f"--docker-config={write(tmp_path / 'config.json', json.dumps({'auths': auths}))}"
         async with eagle_node(tmp_path / "seeder", config, login, *roles) as seeder:
@@ -56,11 +58,53 @@ async def test_a_pull_by_digest_without_ns_needs_only_the_mirror(tmp_path: Path)
     """It begins with the same request as a push, for which the registry is asked first."""
     async with (
         scripted_origin() as mirror,
-        eagle_node(tmp_path / "node", _only_through(mirror, tmp_path)) as node,
+        eagle_node(tmp_path / "node", _through(mirror, tmp_path)) as node,
     ):
         image = ScriptedImage(mirror, "v1")
         url = f"{node.proxy_url}/v2/{NAME}/{REPOSITORY}/manifests/{image.digest}"
         assert (await http.request("HEAD", url)).status == 200
+
+
+async def test_a_mirror_whose_storage_hangs_is_waited_for_once(tmp_path: Path) -> None:
+    """It still answers pings. containerd would go on to the registry too."""
+
+    async def hang(request: web.Request) -> web.StreamResponse:
+        if request.path != "/v2/":
+            await request[CLOSING].wait()
+        return web.json_response({})
+
+    async with scripted_origin(hang) as mirror, scripted_origin() as registry:
+        config = _through(mirror, tmp_path, registry.url)
+        async with eagle_node(tmp_path / "node", config, "--registry-timeout=3") as node:
+            assert await ScriptedImage(registry, "v1").pull(node) == [None, None]
+            assert len([each for each in mirror.requests if each.path != "/v2/"]) == 1
+            assert f"mirror {mirror.host}: no data for 3 s" in str(await node.status())
+
+
+@pytest.mark.parametrize("status", [None, 403, 404, 503], ids=["silent", "403", "404", "503"])
+async def test_a_slow_mirror_is_waited_for_if_the_registry_is_of_no_use(
+    tmp_path: Path, status: int | None
+) -> None:
+    """A pull-through cache may fetch a whole blob before it answers."""
+    content = Origin()
+    image = ScriptedImage(content, "v1")
+
+    async def answer_late(request: web.Request) -> web.StreamResponse:
+        if request.path.endswith("/v1"):
+            await until(lambda: registry.requests, what="a request to the registry")
+            await asyncio.sleep(0.2)  # the node gets the registry's answer first
+        return await content.serve(request)
+
+    async def fail(request: web.Request) -> web.StreamResponse:
+        if status is None:
+            await request[CLOSING].wait()
+        return web.Response(status=status or 500)
+
+    async with scripted_origin(answer_late) as mirror, scripted_origin(fail) as registry:
+        config = _through(mirror, tmp_path, registry.url)
+        async with eagle_node(tmp_path / "node", config, "--registry-timeout=3") as node:
+            assert await image.pull(node) == [None, None]
+            assert "no data for" not in node.log()
 
 
 async def test_an_excluded_repository_is_not_preheated(tmp_path: Path) -> None:
