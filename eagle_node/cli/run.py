@@ -1,7 +1,7 @@
 """``run``, signal handling and log formats.
 
 The log goes to standard error, one line per event, in UTC. Control characters are escaped and
-secrets are masked.
+secrets are masked. Lines are dropped while nobody reads them.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ import gc
 import json
 import logging
 import os
+import select
 import signal
 import socket
+import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.output import Exit
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 _SIGNAL_DEBOUNCE_S = 1.0
 """Signals within this time count as one: the single executable's loader forwards its group's."""
+_LOG_WAIT_S = 0.5
+"""The log's reader gets this time to make room. The event loop stands still meanwhile."""
 _NOISY = ("aiohttp.access", "asyncio", "grpc", "pyroute2", "zeroconf")
 """Libraries that are logged only from level warning."""
 _WHILE_IMPORTING = {
@@ -163,7 +167,7 @@ async def until_signal(
 
 
 def _configure_logging(config: Config) -> None:
-    handler = logging.StreamHandler()
+    handler = DroppingHandler(sys.stderr) if sys.stderr else logging.NullHandler()
     handler.setFormatter(JsonLines() if config.log_format == "json" else TextLines())
     logging.basicConfig(handlers=[handler], level=config.log_level.upper(), force=True)
     logging.getLogger("aiohttp.server").addFilter(_shorten_client_errors)
@@ -200,6 +204,47 @@ def _shorten_client_errors(record: logging.LogRecord) -> bool:
     record.levelname = "INFO"
     record.exc_info = None
     return logging.getLogger().isEnabledFor(logging.INFO)
+
+
+class DroppingHandler(logging.Handler):
+    """Writes to ``stream``, and drops lines while its reader has stopped or its disk is full.
+
+    A blocked write would stop the node, and every pull of its host. The next line that is written
+    says how many are missing.
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        super().__init__()
+        self._stream = stream
+        self._unsent = b""
+        self._dropped = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write one line. A reader that has stopped is waited for only once."""
+        self._send(timeout_s=0)
+        if self._unsent:
+            self._dropped += 1
+            return
+        try:
+            records = [self._loss(), record] if self._dropped else [record]
+            text = "".join(f"{self.format(each)}\n" for each in records)
+        except Exception:  # noqa: BLE001 - as in every handler, the caller must not fail
+            self.handleError(record)
+            return
+        self._dropped = 0
+        self._unsent = text.encode(self._stream.encoding, "backslashreplace")
+        self._send(timeout_s=_LOG_WAIT_S)
+
+    def _loss(self) -> logging.LogRecord:
+        message = "%d log lines were dropped: their reader had stopped, or their disk was full"
+        return log.makeRecord(log.name, logging.WARNING, "", 0, message, (self._dropped,), None)
+
+    def _send(self, *, timeout_s: float) -> None:
+        """A writable pipe has room for ``PIPE_BUF`` bytes. Other processes share its flags."""
+        with suppress(OSError):
+            while self._unsent and select.select([], [self._stream], [], timeout_s)[1]:
+                count = os.write(self._stream.fileno(), self._unsent[: select.PIPE_BUF])
+                self._unsent = self._unsent[count:]
 
 
 class TextLines(logging.Formatter):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.cli.run import JsonLines, TextLines, is_no_lost_connection
+from eagle_node.cli.run import DroppingHandler, JsonLines, TextLines, is_no_lost_connection
 from eagle_node.cli.systemd import ServiceManager
 from eagle_node.common.tracing import request_id
 from tests.support.process import running
@@ -62,6 +62,32 @@ async def test_writes_to_a_lost_connection_are_not_logged(caplog: pytest.LogCapt
     warnings = [each for each in caplog.records if each.levelno == logging.WARNING]
     assert warnings
     assert not any(map(is_no_lost_connection, warnings))
+
+
+@pytest.mark.parametrize("length", [10, 20_000], ids=["short", "several writes"])
+@pytest.mark.parametrize("reader", ["pipe", "journal"])
+def test_a_reader_that_stops_loses_whole_lines_and_is_told_how_many(
+    reader: str, length: int
+) -> None:
+    ends = os.pipe() if reader == "pipe" else [each.detach() for each in socket.socketpair()]
+    os.set_blocking(ends[0], False)
+    count = 1_000_000 // length
+    with open(ends[0], "rb") as source, open(ends[1], "w") as stream:
+        handler = DroppingHandler(stream)
+        for _ in range(count):
+            handler.handle(record("x" * length))
+        text = source.read()
+        handler.handle(record("the end"))
+        *lines, loss, last = (text + source.read()).decode().splitlines()
+    assert set(lines) == {"x" * length}
+    assert loss.startswith(f"{count - len(lines)} log lines were dropped")
+    assert last == "the end"
+
+
+def test_a_log_on_a_full_disk_raises_nothing(capfd: pytest.CaptureFixture[str]) -> None:
+    with Path("/dev/full").open("w") as stream:
+        DroppingHandler(stream).handle(record("a line"))
+    assert not capfd.readouterr().err
 
 
 def test_a_log_line_has_time_level_logger_and_message() -> None:
