@@ -19,6 +19,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
@@ -30,6 +31,7 @@ from obstore.store import LocalStore, MemoryStore, ObjectStore, from_url
 from eagle_node.common import clock
 from eagle_node.common.errors import NoSpace, StartError, Unavailable, UsageError
 from eagle_node.common.tasks import TaskSet
+from eagle_node.common.threads import start_thread
 from eagle_node.storage.interface import BlobNotFound, ObjectInfo, check_name
 
 log = logging.getLogger(__name__)
@@ -131,6 +133,8 @@ _CHUNK = 256 << 10
 """Bytes that a download yields at a time, at least."""
 _REQUEST_S = 300.0
 """Seconds that a part or a window may take."""
+_STALL_S = 15.0
+"""Seconds that a small request, or one chunk of a download, may take."""
 _STAGED = re.compile(r"#[0-9]+\Z")
 """The suffix of obstore's temporary upload files."""
 
@@ -142,7 +146,9 @@ class ObstoreStorage:
     upload has ``abort_s`` to delete its parts.
     """
 
-    def __init__(self, store: ObjectStore, *, stall_s: float = 15.0, abort_s: float = 3.0) -> None:
+    def __init__(
+        self, store: ObjectStore, *, stall_s: float = _STALL_S, abort_s: float = 3.0
+    ) -> None:
         self.store = store
         self._stall_s = stall_s
         self._abort_s = abort_s
@@ -250,9 +256,12 @@ async def open_file(url: str) -> AsyncIterator[ObstoreStorage]:
     if parts.netloc not in ("", "localhost") or parts.query or not directory.name:
         raise UsageError(f"--blob-store {url!r} names no directory; write file:///var/lib/blobs")
     try:
-        store = LocalStore(directory, mkdir=True)
+        async with clock.timeout(_STALL_S):  # a network file system may hang
+            await start_thread(partial(directory.mkdir, parents=True, exist_ok=True))
+        store = LocalStore(directory)
     except (BaseError, OSError) as error:
-        reason = first_line(error)
+        is_late = isinstance(error, TimeoutError)
+        reason = "its file system does not answer" if is_late else first_line(error)
         raise StartError(f"cannot use blob store {directory} (--blob-store): {reason}") from error
     async with TaskSet() as tasks:
         tasks.spawn(_remove_staged(directory), name="storage-clean-up")
@@ -266,7 +275,7 @@ async def _remove_staged(directory: Path) -> None:
     """
     for pause_s in (0.0, _REQUEST_S + 1):
         await asyncio.sleep(pause_s)
-        await asyncio.to_thread(_remove_older, directory, time.time() - _REQUEST_S)
+        await start_thread(_remove_older, directory, time.time() - _REQUEST_S)
 
 
 def _remove_older(directory: Path, since: float) -> None:

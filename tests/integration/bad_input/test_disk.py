@@ -17,6 +17,7 @@ from eagle_node.api.client import ApiClient
 from eagle_node.app.identity import lock_data_dir
 from eagle_node.common.errors import StartError
 from eagle_node.common.sqlite import Database
+from eagle_node.storage.obstore import open_file
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
@@ -241,6 +242,14 @@ async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
                 await node.until_status(has_disk_problem)
                 assert await http.answers(f"{node.api_url}/readyz")
         assert "Traceback" not in seeder.log() + host.log()
+
+
+async def test_a_blob_store_on_a_stalled_disk_fails_the_start(ext4: Path) -> None:
+    """The port then closes, and runtimes fall back to their registries."""
+    async with stalled(ext4):
+        with pytest.raises(StartError, match="its file system does not answer"):
+            async with open_file(f"file://{ext4}/blobs"):
+                pass
 
 
 async def test_a_tracker_plans_while_its_disk_stalls(ext4: Path) -> None:
