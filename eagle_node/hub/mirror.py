@@ -10,7 +10,7 @@ Clients without a setting for the endpoint get the same answers if the node is t
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -18,6 +18,7 @@ from urllib.parse import quote
 import msgspec
 from aiohttp import hdrs, web
 from msgspec import Struct
+from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable, Unverifiable
@@ -40,7 +41,7 @@ from eagle_node.hub.names import (
 from eagle_node.hub.upstream import media_type_of
 from eagle_node.hub.xet import MAX_PLAIN_SIZE, XetServer, xet_hash_of
 from eagle_node.proxy.blobs import client_location, head_response, match_fails, none_match_fails
-from eagle_node.proxy.front_ends import base_url, is_direct
+from eagle_node.proxy.front_ends import PRIVATE, base_url, is_direct
 from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.registry.authorization import DENIAL_STATUSES
 from eagle_node.registry.credentials import forwarded_credentials
@@ -99,7 +100,10 @@ class HubMirror:
     async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
         """Raises `EagleError`."""
         name, target = split_mirror_path(http.raw_path.removesuffix("?"))
-        return await self._answer(http, self._models.hub(name), target, proxied_endpoint=None)
+        response = await self._answer(http, self._models.hub(name), target, proxied_endpoint=None)
+        if not response.prepared:  # else it is a file, or `_forward` has marked it
+            response.headers.update(PRIVATE)
+        return response
 
     def serves(self, http: web.BaseRequest, url: URL, destination: URL) -> bool:
         """Whether a proxy request for ``url`` is a read or a write of a repository that is shared.
@@ -278,6 +282,7 @@ class HubMirror:
         hub = request.hub
         self._reverse_proxy.registry_client.endpoints.of(hub.registry)  # or it is not allowed
         url = URL(str(hub.url).rstrip("/") + request.path, encoded=True)
+        endpoint = request.endpoint
         is_write = request.http.method not in READ_METHODS
         repository = repository_of_write(request.path.partition("?")[0], hub.name)
 
@@ -287,7 +292,12 @@ class HubMirror:
             if status < 400 and is_write and repository is not None:
                 self._models.changed(repository, request.client)
 
-        rewrite = partial(with_hub_links, hub=hub.url, mirror=request.endpoint)
+        def rewrite(headers: Mapping[str, str]) -> CIMultiDict[str]:
+            moved = with_hub_links(headers, hub=hub.url, mirror=endpoint)
+            if not request.is_proxied:
+                moved.update(PRIVATE)
+            return moved
+
         return await self._reverse_proxy.to_url(
             request.http, url, rewrite, on_status=on_status, read=request.body
         )

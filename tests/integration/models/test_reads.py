@@ -248,6 +248,17 @@ async def test_links_lead_back_through_a_front_end(
         assert (head.status, head.headers["Location"]) == (307, pinned)
 
 
+async def test_a_front_end_may_cache_no_answer_that_names_the_node(tmp_path: Path) -> None:
+    """Each client's own headers decide its links."""
+    async with mirrors(tmp_path, 1) as here:
+        paths = [f"{API}/tree/main?expand=true", f"{API}/xet-read-token/main", "/hf/api/whoami-v2"]
+        requests = [("HEAD", f"/hf/{MODEL}/resolve/main/{WEIGHTS}"), *(("GET", x) for x in paths)]
+        for method, path in requests:
+            url = here.nodes[0].proxy_url + path
+            answer = await http.request(method, url, allow_redirects=False)
+            assert answer.headers["Cache-Control"] == "private", path
+
+
 async def test_two_hubs_have_repositories_of_the_same_name(tmp_path: Path) -> None:
     async with running_hub() as first, running_hub(prefix="/own") as second:
         first.commit(MODEL, {"config.json": b"first"})
