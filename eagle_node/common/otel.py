@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -18,7 +17,7 @@ import requests
 from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-from opentelemetry.sdk.resources import SERVICE_NAME, Resource
+from opentelemetry.sdk.resources import SERVICE_NAME, OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -72,8 +71,8 @@ class Tracer:
     """Records spans, and passes them to ``processor``."""
 
     def __init__(self, processor: SpanProcessor, about: Mapping[str, str]) -> None:
-        if name := os.environ.get("OTEL_SERVICE_NAME"):
-            about = {**about, SERVICE_NAME: name}
+        if name := OTELResourceDetector().detect().attributes.get(SERVICE_NAME):
+            about = {**about, SERVICE_NAME: str(name)}
         provider = TracerProvider(resource=Resource.create(about), shutdown_on_exit=False)
         provider.add_span_processor(processor)
         self._tracer = provider.get_tracer("eagle_node")
@@ -188,7 +187,7 @@ def _reason(error: OSError) -> str:
         case requests.exceptions.Timeout():
             return "it does not answer in time"
         case requests.exceptions.ConnectionError():
-            return "it cannot be reached"
+            return "it cannot be reached by OTLP/HTTP, whose usual port is 4318"
         case requests.exceptions.InvalidHeader():  # its text has the value, often a secret
             return "a value in OTEL_EXPORTER_OTLP_HEADERS is invalid"
     return str(error)

@@ -46,7 +46,7 @@ CLUSTER = "the cluster"
 TABLE_OPTIONS = ("registry", "keep")
 """Their entries have names, and may be tables."""
 _STANDARD_VARIABLES = {
-    "otlp-endpoint": ("OTEL_EXPORTER_OTLP_ENDPOINT",),
+    "otlp-endpoint": ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"),
     "https-proxy": ("HTTPS_PROXY", "https_proxy"),
     "http-proxy": ("HTTP_PROXY", "http_proxy"),
     "no-proxy": ("NO_PROXY", "no_proxy"),

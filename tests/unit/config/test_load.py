@@ -83,6 +83,12 @@ def test_standard_variables_have_the_lowest_precedence(file: Path) -> None:
     assert (config.no_proxy, config.otlp_endpoint) == ("a,b", "http://own")
 
 
+def test_the_standard_endpoint_for_traces_wins_over_the_general_one() -> None:
+    standard = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://shared"}
+    standard["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"] = "http://traces/otlp/v1/traces"
+    assert loaded("", None, **standard).otlp_endpoint == "http://traces/otlp"
+
+
 @pytest.mark.parametrize(
     ("name", "value", "has_traces"),
     [
