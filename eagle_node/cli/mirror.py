@@ -37,6 +37,7 @@ from eagle_node.runtimes import (
     registries_conf,
     services,
     system_files,
+    unmanaged,
 )
 from eagle_node.runtimes.check import check, check_node
 from eagle_node.runtimes.clients import SETTLE_S, docker_info, docker_mirrors, reload_docker
@@ -92,6 +93,8 @@ def mirror(arguments: argparse.Namespace) -> Exit:
         findings = asyncio.run(check(files, runtimes, wanted, os.environ))
         return report(findings, as_json=arguments.json)
     _show([mirrors.show(files, each, wanted) for each in runtimes], wanted.url, arguments.json)
+    if not arguments.json:
+        _print_notes(unmanaged.notes(files, runtimes, wanted.url))
     return Exit.OK
 
 
@@ -504,7 +507,7 @@ def _unload_docker_mirror(uninstall: _Operation) -> None:
     """Take the mirror from the running dockerd: no reload can do that after the ``uninstall``."""
     plan = uninstall.plan
     change = next((each for each in plan.needed if each.path == docker.CONFIG), None)
-    if change is None or docker.other_config(uninstall.files):
+    if change is None or unmanaged.has_only_unmanaged(uninstall.files, Runtime.DOCKER):
         return
     if docker_mirrors(asyncio.run(docker_info(os.environ))) <= docker.mirrors_in(change.after):
         return
@@ -531,6 +534,7 @@ def _notes(operation: _Operation) -> list[str]:
     if operation.mirror is None:
         return notes
     files = operation.files
+    notes += unmanaged.notes(files, operation.runtimes, operation.mirror.url)
     risks = ports.check_runtimes(files, operation.runtimes, operation.mirror.url)
     if not risks:  # after a dry run, no file names the address
         risks += ports.check_port(operation.mirror.url, is_this_host=files.is_this_host)
@@ -608,6 +612,10 @@ def _print_changes(operation: _Operation, notes: Sequence[str], *, dry_run: bool
         for runtime in operation.runtimes:
             is_configured = wanted and mirrors.show(operation.files, runtime, wanted).registries
             print(f"{runtime}: {'already configured' if is_configured else 'not configured'}")
+    _print_notes(notes)
+
+
+def _print_notes(notes: Sequence[str]) -> None:
     for note in notes:
         print(f"note: {note}")
 

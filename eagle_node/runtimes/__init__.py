@@ -4,6 +4,7 @@
 ``containerd``, ``docker``, ``registries_conf``, ``rancher``, ``buildkit``  edit one runtime's files
 ``signatures``       where podman and CRI-O find an image's signatures behind the mirror
 ``snapshotters``     names the lazy snapshotters, which have mirrors of their own
+``unmanaged``        names the daemons and users that read other files
 ``https_proxy``      makes the node Docker's HTTPS proxy: preconditions, CA and trust
 ``proxy_variables``  ``HTTPS_PROXY`` and its relatives in the files of a runtime's service
 ``services``         restarts and reloads runtimes with systemd

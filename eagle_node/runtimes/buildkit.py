@@ -96,8 +96,8 @@ def remake(builder: str) -> str:
     """The commands that give a buildx builder the node, and keep its build cache."""
     options = f"--driver-opt network=host --config {CONFIG}"
     return (
-        f"as its user, run: docker buildx rm --keep-state {builder} && docker buildx create --use "
-        f"--name {builder} {options}"
+        "as its user, and with the options and settings that it has now, run: docker buildx rm "
+        f"--keep-state {builder} && docker buildx create --use --name {builder} {options}"
     )
 
 

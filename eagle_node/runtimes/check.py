@@ -28,6 +28,7 @@ from eagle_node.runtimes import (
     ports,
     proxy_variables,
     registries_conf,
+    unmanaged,
 )
 from eagle_node.runtimes.clients import NotRunning, PullFailed
 from eagle_node.runtimes.containerd import CERTS, ContainerdConfig
@@ -47,6 +48,7 @@ from eagle_node.runtimes.system_files import (
     read_backup,
 )
 from eagle_node.runtimes.toml_blocks import table
+from eagle_node.runtimes.unmanaged import UnmanagedDaemon
 from eagle_node.security.trust_stores import RECORD, TrustStores
 
 _REJECTED = "Source image rejected"
@@ -66,12 +68,15 @@ async def check(
     """Check the node, then each runtime. An error means that pulls bypass the node."""
     findings = [node := await check_node(mirror.url)]
     for runtime in runtimes:
+        managed = [] if unmanaged.has_only_unmanaged(files, runtime) else [None]
         try:
-            runtime_check = _RuntimeCheck(files, runtime, mirror, environment)
-            findings += await runtime_check.run(has_node=not node.remedy)
+            for daemon in (*managed, *unmanaged.daemons(files, runtime)):
+                runtime_check = _RuntimeCheck(files, runtime, mirror, environment, daemon)
+                findings += await runtime_check.run(has_node=not node.remedy)
         except MirrorError as failure:
             text, _, remedy = str(failure).partition("; ")
             findings.append(error(runtime, text, remedy or "correct that, and run this again"))
+    findings += unmanaged.check_users(files, runtimes, mirror.url)
     return [*findings, *ports.check_runtimes(files, runtimes, mirror.url)]
 
 
@@ -134,10 +139,18 @@ async def check_cri_pull(runtime: Runtime, socket: Path, url: str, registry: str
 
 
 class _RuntimeCheck:
-    """Checks one runtime. Raises `MirrorError` if its files cannot be read."""
+    """Checks one runtime. Raises `MirrorError` if its files cannot be read.
+
+    The files say nothing about an unmanaged ``daemon``, so only its pulls are checked.
+    """
 
     def __init__(
-        self, files: HostFiles, runtime: Runtime, mirror: Mirror, environment: Mapping[str, str]
+        self,
+        files: HostFiles,
+        runtime: Runtime,
+        mirror: Mirror,
+        environment: Mapping[str, str],
+        daemon: UnmanagedDaemon | None,
     ) -> None:
         self._files = files
         self._runtime = runtime
@@ -151,15 +164,22 @@ class _RuntimeCheck:
         self._plan = install(files, [runtime], mirror, backup)
         self._has_outdated_tables = has_outdated_tables(files, mirror.url, backup)
         self._install = f"eagle-node mirror install --runtime {runtime}"
-        self._containerd = ContainerdConfig(files) if runtime is Runtime.CONTAINERD else None
+        is_containerd = runtime is Runtime.CONTAINERD and daemon is None
+        self._containerd = ContainerdConfig(files) if is_containerd else None
         self._roots = self._containerd.roots if self._containerd else []
+        self._unmanaged = daemon
+        if daemon is not None:
+            names = [docker.HUB] if runtime is Runtime.DOCKER else mirror.registries or [ALL_OTHERS]
+            self._installed = {}
+            self._mirrored = dict.fromkeys(names, daemon.config)
+            self._socket = daemon.socket or self._socket
 
     async def run(self, *, has_node: bool) -> list[Finding]:
         info = await self._docker_info()
         if self._runtime is Runtime.DOCKER and (not info or clients.has_containerd_store(info)):
             self._roots = [docker.CERTS]
             self._mirrored |= docker.mirrored_by_hand(self._files, self._mirror.url)
-        findings = list(self._check_files())
+        findings = [] if self._unmanaged else list(self._check_files())
         images = await self._image_per_registry() if self._files.is_this_host else {}
         bypasses = list(self._check_bypasses(images, findings, info))
         if not self._mirrored:
@@ -225,11 +245,6 @@ class _RuntimeCheck:
         if is_podman and registries_conf.hides_signatures(self._files, self._mirror.url):
             text = "it finds no signatures through the node, so pulls that need one fail"
             yield error(runtime, text, self._install)
-        for name in ("registries.conf", "registries.d"):
-            own = Path.home() / ".config/containers" / name
-            if runtime is Runtime.PODMAN and self._files.is_this_host and exists(own):
-                text = f"this user's podman reads {own} instead of /etc/containers"
-                yield warning(runtime, text, f"move what you need to /etc, and remove {own}")
 
     def _check_bypasses(
         self, images: Mapping[str, str], findings: Sequence[Finding], docker_info: Mapping[str, Any]
@@ -266,10 +281,6 @@ class _RuntimeCheck:
             return self._check_dockerd(docker_info)
         if runtime is Runtime.BUILDKIT:
             return await _check_builders(self._mirror.url, self._environment)
-        if self._containerd and (other := containerd.other_config(self._files)):
-            text = f"it runs with {other}, and does not read {containerd.CONFIG}"
-            remedy = f'set config_path = "{(self._roots or [CERTS])[0]}" there, unless it has that'
-            return [warning(runtime, text, remedy)]
         if self._containerd and (file := self._containerd.effective_file()).content is not None:
             started = await asyncio.to_thread(clients.listener_started, self._socket)
             if started is not None and started < self._files.resolve(file.path).stat().st_mtime:
@@ -283,16 +294,16 @@ class _RuntimeCheck:
         url = self._mirror.url
         if not info:
             return []
+        if "name=rootless" in (info.get("SecurityOptions") or ()):
+            text = f"the dockerd at {self._socket} is rootless, so it is not tested"
+            return [error(runtime, text, "to test root's Docker, unset DOCKER_HOST")]
         proxied = list(filter(self._is_proxied, self._installed))
         if proxied and not proxy_variables.is_node(info.get("HttpsProxy"), [url]):
             text = f"dockerd was started without the HTTPS proxy of {self._installed[proxied[0]]}"
             return [error(runtime, text, str(RESTARTS[runtime]))]
+        if self._unmanaged and url not in clients.docker_mirrors(info):
+            return [error(runtime, self._unmanaged.text, self._unmanaged.remedy(url))]
         if docker.HUB in self._installed and url not in clients.docker_mirrors(info):
-            if other := docker.other_config(self._files):
-                text = f"dockerd reads {other}, and not {docker.CONFIG}"
-                return [
-                    error(runtime, text, f"put {url} first into {docker.KEY} there, and reload it")
-                ]
             text = f"dockerd has not read {docker.CONFIG} since it was changed"
             return [error(runtime, text, str(ACTIVATIONS[runtime]))]
         proxy = docker.installed_proxy(self._files)
@@ -341,6 +352,9 @@ class _RuntimeCheck:
             remedy = self._install  # a restart alone does not help
         if runtime is Runtime.DOCKER and registry not in self._installed:
             remedy = "put the node first in its hosts.toml; Docker before 28 ignores that file"
+        if self._unmanaged and runtime is Runtime.CONTAINERD:
+            why = self._unmanaged.text
+            remedy = self._unmanaged.remedy(url)
         text = f"{images} are pulled from {source}, not from the node at {url}: {why}"
         return error(runtime, text, remedy)
 

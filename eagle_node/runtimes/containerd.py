@@ -153,12 +153,6 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     return mirrored_below(files, url, *(config.roots or ([CERTS] if config.is_cri_off else [])))
 
 
-def other_config(files: HostFiles) -> str | None:
-    """The file that the running containerd reads in place of `CONFIG`, as in k0s and MicroK8s."""
-    paths = [each.value_of("--config", "-c") or CONFIG for each in files.daemons("containerd")]
-    return paths[0] if paths and CONFIG not in paths else None
-
-
 def confirm(files: HostFiles) -> None:
     """Verify ``config_path`` with ``containerd config dump``. Raises `MirrorError`."""
     config = ContainerdConfig(files)

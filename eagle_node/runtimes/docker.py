@@ -250,16 +250,11 @@ def mirrored_by_hand(files: HostFiles, url: str) -> dict[str, str]:
 
 def running(files: HostFiles) -> list[Daemon]:
     """The processes of dockerd that read `CONFIG`."""
-    return [each for each in files.daemons("dockerd") if _config_of(each) == CONFIG]
+    return [each for each in files.daemons("dockerd") if config_of(each) == CONFIG]
 
 
-def other_config(files: HostFiles) -> str | None:
-    """The file that the running dockerd reads in place of `CONFIG`, as in a snap and on NixOS."""
-    paths = list(map(_config_of, files.daemons("dockerd")))
-    return paths[0] if paths and CONFIG not in paths else None
-
-
-def _config_of(dockerd: Daemon) -> str:
+def config_of(dockerd: Daemon) -> str:
+    """The ``daemon.json`` that a process reads."""
     return dockerd.value_of("--config-file") or CONFIG
 
 

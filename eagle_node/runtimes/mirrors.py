@@ -23,6 +23,7 @@ from eagle_node.runtimes import (
     registries_conf,
     snapshotters,
     toml_blocks,
+    unmanaged,
 )
 from eagle_node.runtimes.system_files import (
     ALL_OTHERS,
@@ -88,7 +89,7 @@ class RuntimeView(Struct, frozen=True, kw_only=True):
 
 
 def installed_runtimes(files: HostFiles) -> list[Runtime]:
-    """The runtimes with a program in `PROGRAM_PATH`.
+    """The runtimes with a program in `PROGRAM_PATH`, or with an unmanaged daemon.
 
     For k3s and RKE2 their directory is enough, and for BuildKit a builder of buildx.
     """
@@ -98,6 +99,8 @@ def installed_runtimes(files: HostFiles) -> list[Runtime]:
         if is_rancher and is_directory(files.resolve(rancher.certs(runtime)).parent):
             return True
         if runtime is Runtime.BUILDKIT and buildkit.container_builders(files):
+            return True
+        if unmanaged.daemons(files, runtime):
             return True
         names = _PROGRAMS.get(runtime, [runtime])
         paths = [f"{directory}/{name}" for name in names for directory in PROGRAM_PATH]

@@ -37,6 +37,8 @@ _UNITS = "/etc/systemd/system"
 _NO_FALLBACK = "disable-default-registry-endpoint"
 """With this option, a registry that has a mirror is never asked itself."""
 _NO_FALLBACK_SETTING = re.compile(rf"""{_NO_FALLBACK}(?P<is_off>["']? *[:=] *["']?(?i:false))?""")
+_CONFIG_SETTING = re.compile(r"""private-registry["':=\\\s]+(/[^"'\s]+)""")
+"""The option that replaces ``registries.yaml``. A unit may have its value on the next line."""
 
 
 def config(runtime: Runtime) -> str:
@@ -77,6 +79,11 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         names = []
         if not any(_has_url(each, mirror.url) for each in theirs.values()):
             notes.append(_no_fallback_note(source, runtime))
+    if (other := _other_config(files, runtime)) is not None:
+        notes.append(
+            f"{runtime} reads {other}, and not {path}; move its settings there, remove "
+            "private-registry from the runtime's options, and run this again"
+        )
     if not upstreams and _has_settings(base, mirror.url):
         notes.append(
             f"the node does not know the mirrors and certificates in {path} yet: {runtime} has not "
@@ -135,14 +142,27 @@ def _rewrite_note(name: str, runtime: Runtime, entry: str, url: str) -> str:
 
 def _file_without_fallback(files: HostFiles, runtime: Runtime) -> str:
     """The file that sets `_NO_FALLBACK`; empty if none does. A unit's flag has the last word."""
-    unit = f"{_UNITS}/{runtime}*.service"
     source = ""
+    for path, text in _option_texts(files, runtime):
+        for found in _NO_FALLBACK_SETTING.finditer(text):
+            source = "" if found["is_off"] else path
+    return source
+
+
+def _other_config(files: HostFiles, runtime: Runtime) -> str | None:
+    """The file that the runtime reads in place of `config`, if any."""
+    texts = (text for _, text in _option_texts(files, runtime))
+    paths = [path for text in texts for path in _CONFIG_SETTING.findall(text)]
+    return printable(paths[-1]) if paths and paths[-1] != config(runtime) else None
+
+
+def _option_texts(files: HostFiles, runtime: Runtime) -> Iterator[tuple[str, str]]:
+    """Path and text, without comments, of the files with the runtime's options. The last counts."""
+    unit = f"{_UNITS}/{runtime}*.service"
     for path in (*own_configs(files, runtime), *files.glob(unit, f"{unit}.d/*.conf")):
         with suppress(MirrorError):  # a plain user may not read it, but cannot install either
-            for line in toml_blocks.split(files.read(path)):
-                if found := _NO_FALLBACK_SETTING.search(line.partition("#")[0]):
-                    source = "" if found["is_off"] else path
-    return source
+            lines = toml_blocks.split(files.read(path))
+            yield path, "\n".join(line.partition("#")[0] for line in lines)
 
 
 def _no_fallback_note(source: str, runtime: Runtime) -> str:

@@ -97,11 +97,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     registries = list(dict.fromkeys([*mirror.names(WELL_KNOWN), *earlier]))
     after = {path: toml_blocks.original(files, path) for path in _in_order(files)}
     for path, content in after.items():
-        if isinstance(toml_blocks.parse(content, path).get("registries"), dict):
-            raise MirrorError(
-                f"{path} has the old format ([registries.search] and so on), which has no mirrors; "
-                "write it as [[registry]] tables (containers-registries.conf(5)) first"
-            )
+        _refuse_old_settings(path, content, registries)
     tables = _effective_tables(after)
     others = _tables_of_other_users(files)
     signed = signatures.Signatures(files)
@@ -148,6 +144,19 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     unmirrored = tables.keys() - {*registries, *mirrored(files, mirror.url, runtime)}
     plan.notes.extend(_override_notes([tables[x] for x in sorted(unmirrored)], registries, runtime))
     return plan
+
+
+def _refuse_old_settings(path: str, content: bytes | None, registries: Sequence[str]) -> None:
+    """Raise `MirrorError` if our table of a registry would hide its setting in version 1."""
+    document = toml_blocks.parse(content, path)
+    for kind in ("block", "insecure"):
+        settings = toml_blocks.table(document, "registries", kind)
+        for prefix in toml_blocks.strings(settings.get("registries")):
+            if any(_matches(prefix.rstrip("/"), name) for name in registries):
+                raise MirrorError(
+                    f"{path} has {prefix} in [registries.{kind}], the old format without mirrors; "
+                    "write it as [[registry]] tables (containers-registries.conf(5)) first"
+                )
 
 
 def _override_notes(

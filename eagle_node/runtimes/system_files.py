@@ -212,10 +212,17 @@ class BackedUpFile(Struct, frozen=True):
     """None for the node's own files."""
     url: str
     """The mirror that was put in."""
-    before: bytes | None
-    """Its content without us; None: there was no file."""
+    copy: bytes | MirrorError | None
+    """`before`, or why it cannot be read. Only root can, but most checks do not need it."""
     after: str
     """`sha256` of what we wrote."""
+
+    @property
+    def before(self) -> bytes | None:
+        """Its content without us; None: there was no file. Raises `MirrorError`."""
+        if isinstance(self.copy, MirrorError):
+            raise self.copy
+        return self.copy
 
 
 Backup = Mapping[str, BackedUpFile]
@@ -420,16 +427,25 @@ def read_backup(files: HostFiles) -> tuple[Backup, Sequence[str]]:
     try:
         record = json.decode(content, type=_Record)
         for path, each in record.files.items():
-            before = files.read(backup_path(path)) if each.existed else None
-            if each.existed and before is None:
+            copy = _read_copy(files, path) if each.existed else None
+            if each.existed and copy is None:
                 raise ValueError(f"{backup_path(path)} is gone")
-            backup[path] = BackedUpFile(each.runtime, each.url, before, each.after)
+            backup[path] = BackedUpFile(each.runtime, each.url, copy, each.after)
     except (ValueError, MsgspecError) as error:
         raise MirrorError(
             f"{files.root_joined(RECORD)} is not a record of this version ({error}); the files "
             "beside it are copies of the original configuration"
         ) from error
     return backup, record.directories
+
+
+def _read_copy(files: HostFiles, path: str) -> bytes | MirrorError | None:
+    try:
+        return files.read(backup_path(path))
+    except MirrorError as error:
+        if not isinstance(error.__cause__, PermissionError):
+            raise
+        return error
 
 
 def render_backup(backup: Backup, directories: Sequence[str]) -> bytes:

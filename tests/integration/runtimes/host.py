@@ -87,14 +87,16 @@ class Host:
         return " ".join(str(caught.value).split())
 
     @asynccontextmanager
-    async def containerd(self) -> AsyncIterator[Process]:
+    async def containerd(
+        self, config: str = "/etc/containerd/config.toml"
+    ) -> AsyncIterator[Process]:
         """Its containerd. CRI, unless it is off, starts after the socket is open."""
 
         async def is_ready() -> bool:
             return (await self._cri("ListImages")).partition(":")[0] in ("", "UNIMPLEMENTED")
 
         async with running(
-            ["containerd", "--config", "/etc/containerd/config.toml"],
+            ["containerd", "--config", config],
             etc=self.etc,
             log=self.directory / "containerd.log",
             namespace=self.namespace,

@@ -327,6 +327,27 @@ async def test_the_flags_of_a_running_dockerd_count(machine: Host) -> None:
         assert "dockerd reads /etc/docker/other.json, and not /etc/docker/daemon.json" in output
 
 
+async def test_a_containerd_with_another_file_is_judged_by_its_pulls(
+    here: Site[Registry], machine: Host
+) -> None:
+    """As in k0s, which also has a socket of its own."""
+    node = await here.node("node")
+    flags = ("--registry", NAME, "--runtime", "containerd", "--proxy", node.proxy_url)
+    other = "/etc/k0s/containerd.toml"
+    named = f"containerd reads {other}, and not /etc/containerd/config.toml"
+    del machine.env["CONTAINERD_ADDRESS"]
+    machine.write("k0s/containerd.toml", containerd_config(machine))
+    async with machine.containerd(other):
+        assert named in await machine.mirror("install", *flags)
+        assert named in await machine.failing("check", *flags)
+    await machine.mirror("uninstall", "--runtime", "containerd")
+    machine.write(f"k0s/certs.d/{NAME}/hosts.toml", f'[host."{node.proxy_url}"]\n')
+    setting = f'\n{TABLE}.registry]\nconfig_path = "/etc/k0s/certs.d"\n'
+    machine.write("k0s/containerd.toml", containerd_config(machine) + setting)
+    async with machine.containerd(other):
+        assert f"{NAME} are pulled through the node" in await machine.mirror("check", *flags)
+
+
 async def test_check_names_the_proxy_that_a_runtime_has_and_the_node_lacks(
     here: Site[Registry], machine: Host
 ) -> None:

@@ -25,6 +25,7 @@ from eagle_node.runtimes.system_files import (
     MirrorError,
     Runtime,
     backup_path,
+    read_backup,
 )
 from eagle_node.runtimes.toml_blocks import quoted
 from tests.support.clients.route import short_directory
@@ -135,6 +136,20 @@ def test_a_permission_error_suggests_root() -> None:
         with as_nobody(), pytest.raises(MirrorError, match="denied; run this command as root"):
             installed(root)
         assert tree(root) == before
+
+
+def test_a_plain_user_can_plan_for_a_runtime_that_needs_no_backup() -> None:
+    """``mirror check`` does. Only root may read the copies."""
+    with short_directory() as root:
+        root.chmod(0o755)
+        write(root, DAEMON, "{}")
+        installed(root)
+        files = HostFiles(root)
+        with as_nobody():
+            backup, _ = read_backup(files)
+            assert not install(files, [Runtime.PODMAN], Mirror(), backup).needed
+            with pytest.raises(MirrorError, match="denied; run this command as root"):
+                install(files, [Runtime.DOCKER], Mirror(), backup)
 
 
 def test_a_file_changed_after_planning_is_not_overwritten(tmp_path: Path) -> None:

@@ -263,3 +263,17 @@ def test_an_install_before_the_first_start_asks_for_another(
 def test_the_registries_with_a_login_are_found() -> None:
     text = "configs:\n  a.io:\n    auth:\n      token: a\n  b.io:\n    tls: {ca_file: /auth}\n"
     assert rancher.logins(MemoryFiles({CONFIG: text}), Runtime.K3S) == ["a.io"]
+
+
+@pytest.mark.parametrize(
+    ("contents", "is_named"),
+    [
+        ({OPTIONS: "private-registry: /etc/other.yaml\n"}, True),
+        ({"/etc/systemd/system/k3s.service": "'--private-registry' \\\n'/etc/other.yaml'\n"}, True),
+        ({OPTIONS: "# private-registry: /etc/other.yaml\n"}, False),
+        ({OPTIONS: f'private-registry: "{CONFIG}"\n'}, False),
+    ],
+)
+def test_another_file_of_registries_is_named(contents: dict[str, str], is_named: bool) -> None:
+    notes = plan_for(Runtime.K3S, contents).notes
+    assert [each.partition(",")[0] for each in notes] == ["k3s reads /etc/other.yaml"] * is_named

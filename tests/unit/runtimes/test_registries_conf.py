@@ -107,6 +107,12 @@ def test_tables_with_a_longer_prefix_are_reported() -> None:
     assert planned({MAIN: text}, "docker.io", "docker.io/team").notes == []
 
 
+def test_the_old_format_may_stay_if_it_has_no_setting_for_a_mirrored_registry() -> None:
+    text = "[registries.search]\nregistries = ['docker.io']\n"
+    text += "[registries.insecure]\nregistries = ['r.example']\n"
+    assert list(written(planned({MAIN: text}))) == [OURS]
+
+
 def test_an_ipv6_registry_is_refused() -> None:
     """A mirror's path that is no image name would break the pull, the fallback included."""
     with pytest.raises(MirrorError, match="cannot name an IPv6 address"):
@@ -116,7 +122,8 @@ def test_an_ipv6_registry_is_refused() -> None:
 @pytest.mark.parametrize(
     ("path", "text", "expected"),
     [
-        (MAIN, "[registries.search]\nregistries = []\n", "the old format"),
+        (MAIN, "[registries.block]\nregistries = ['docker.io']\n", "the old format"),
+        (MAIN, "[registries.insecure]\nregistries = ['docker.io/']\n", "the old format"),
         (MAIN, "registry = 1\n", "`registry` is not a list of tables"),
         (MAIN, f"{HUB}mirror = 1\n", "`mirror` is not a list of tables"),
         (MAIN, "[[registry]\n", "is not TOML"),
