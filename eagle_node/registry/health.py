@@ -155,6 +155,10 @@ class RegistryHealth:
         self._record_failure(registry, reason)
         self._silent[registry] = True
 
+    def was_overtaken(self, mirror: str, reason: str) -> None:
+        """Record that a mirror has left a request open. Its next response ends the failure."""
+        self._record_failure(mirror, reason)
+
     def is_silent(self, registry: str) -> bool:
         """Whether the registry has recently been silent or down, and has not answered since."""
         return registry in self._silent

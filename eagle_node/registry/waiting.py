@@ -109,30 +109,33 @@ class Waiter:
     async def first_success(self, mirrors: Sequence[tuple[str, Ask]], registry: Ask) -> Reply:
         """The first successful reply of the named ``mirrors``, else the outcome of ``registry``.
 
-        The next server is asked after a failure, or after ``--registry-timeout``. The earlier
-        request then goes on, because a site may reach only that mirror. If a later server succeeds
-        first, the mirror is silent.
+        The next server is asked after a failure, or after a mirror's head start. The earlier
+        request then goes on, because a site may reach only that mirror. If the registry refuses,
+        it gets that time once more. A mirror that is overtaken counts as failing.
         """
+        waits_s = [self._head_start_s(name) for name, _ in mirrors]
+        asks = [*(ask for _, ask in mirrors), registry]
         asked: list[asyncio.Task[Reply | None]] = []
-        timeout_s = self._transport.timeout_s
         async with AsyncExitStack() as running:
-            for ask in (*(ask for _, ask in mirrors), registry):
+            for ask, wait_s in zip(asks, [*waits_s, None], strict=True):
                 asked.append(await running.enter_async_context(background(ask(), name="read")))
-                with suppress(TimeoutError):
-                    async with clock.timeout(timeout_s):
-                        await _until_success(asked, or_end_of=asked[-1:])
+                await _until_success(asked, or_end_of=asked[-1:], timeout_s=wait_s)
                 if any(map(_has_succeeded, asked)):
                     break
-            await _until_success(asked, or_end_of=asked)
+            last_wait_s = max(waits_s) if _is_refused(asked[-1]) else None
+            await _until_success(asked, or_end_of=asked, timeout_s=last_wait_s)
             final = next(filter(_has_succeeded, asked), asked[-1])
             for (name, _), task in zip(mirrors, asked[: asked.index(final)], strict=False):
-                if not task.done():
-                    reason = f"mirror {name}: no data for {timeout_s:.0f} s"
-                    log.info("%s; another server has answered", reason)
-                    self._health.fell_silent(name, reason)
+                if not task.done() and not self._health.is_failing(name):
+                    reason = f"mirror {name}: no data for {self._transport.timeout_s:.0f} s"
+                    log.info("%s; until it answers, the next server is asked sooner", reason)
+                    self._health.was_overtaken(name, reason)
         reply = final.result()
         assert reply is not None
         return reply
+
+    def _head_start_s(self, mirror: str) -> float:
+        return self._ping_after_s if self._health.is_failing(mirror) else self._transport.timeout_s
 
     async def fresh_or_stale(
         self,
@@ -248,18 +251,36 @@ def _no_data(request: RegistryRequest, seconds: float) -> NoResponse:
 
 
 async def _until_success(
-    asked: Collection[asyncio.Task[Reply | None]], *, or_end_of: Collection[asyncio.Future[Any]]
+    asked: Collection[asyncio.Task[Reply | None]],
+    *,
+    or_end_of: Collection[asyncio.Task[Reply | None]],
+    timeout_s: float | None,
 ) -> None:
-    while not any(map(_has_succeeded, asked)) and not all(each.done() for each in or_end_of):
-        running = [each for each in asked if not each.done()]
-        await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+    with suppress(TimeoutError):
+        async with clock.timeout(timeout_s):
+            while not any(map(_has_succeeded, asked)) and not all(x.done() for x in or_end_of):
+                running = [each for each in asked if not each.done()]
+                await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
 
 
 def _has_succeeded(request: asyncio.Task[Reply | None]) -> bool:
-    if not request.done() or isinstance(request.exception(), EagleError):
-        return False
+    status = _status_of(request)
+    return status is not None and status < 400
+
+
+def _is_refused(request: asyncio.Task[Reply | None]) -> bool:
+    """Whether the server works, and has no such content for this client."""
+    return _status_of(request) in (401, 403, 404)
+
+
+def _status_of(request: asyncio.Task[Reply | None]) -> int | None:
+    """None while it runs, and without a response."""
+    if not request.done():
+        return None
+    if isinstance(error := request.exception(), EagleError):
+        return error.status if isinstance(error, Denied) else None
     reply = request.result()
-    return reply is not None and reply.status < 400
+    return None if reply is None else reply.status
 
 
 def _close_reply(attempt: asyncio.Task[Reply]) -> None:

@@ -13,7 +13,7 @@ from eagle_node.registry.credentials import basic
 from tests.support import http, write
 from tests.support.images import random_image
 from tests.support.node import EAGLE_NODE, ELECTED, eagle_node
-from tests.support.origin import CLOSING, NAME, Origin, scripted_origin
+from tests.support.origin import CLOSING, NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, refusal
 from tests.support.scripted_image import ScriptedImage
@@ -65,20 +65,28 @@ async def test_a_pull_by_digest_without_ns_needs_only_the_mirror(tmp_path: Path)
         assert (await http.request("HEAD", url)).status == 200
 
 
-async def test_a_mirror_whose_storage_hangs_is_waited_for_once(tmp_path: Path) -> None:
-    """It still answers pings. containerd would go on to the registry too."""
+@pytest.mark.parametrize("status", [200, 401, 404])
+async def test_the_registry_answers_if_a_mirror_hangs_and_the_mirror_is_still_asked(
+    tmp_path: Path, status: int
+) -> None:
+    """It answers pings, as one does whose storage hangs. containerd would go on too."""
+    content = Origin()
+    only_at_mirror = ScriptedImage(content, "v2")
 
     async def hang(request: web.Request) -> web.StreamResponse:
-        if request.path != "/v2/":
+        if request.path.endswith("/v1"):
             await request[CLOSING].wait()
-        return web.json_response({})
+        return await content.serve(request)
 
     async with scripted_origin(hang) as mirror, scripted_origin() as registry:
+        ScriptedImage(registry, "v1")
+        registry.always("v1", Behaviour(status=status))
         config = _through(mirror, tmp_path, registry.url)
         async with eagle_node(tmp_path / "node", config, "--registry-timeout=3") as node:
-            assert await ScriptedImage(registry, "v1").pull(node) == [None, None]
-            assert len([each for each in mirror.requests if each.path != "/v2/"]) == 1
+            assert (await http.get(manifest_url(node, "v1"))).status == status
             assert f"mirror {mirror.host}: no data for 3 s" in str(await node.status())
+            assert await only_at_mirror.pull(node) == [None, None]
+            assert "no data for" not in str(await node.status())
 
 
 @pytest.mark.parametrize("status", [None, 403, 404, 503], ids=["silent", "403", "404", "503"])
