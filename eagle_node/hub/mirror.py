@@ -41,7 +41,7 @@ from eagle_node.hub.names import (
 from eagle_node.hub.upstream import media_type_of
 from eagle_node.hub.xet import MAX_PLAIN_SIZE, XetServer, xet_hash_of
 from eagle_node.proxy.blobs import client_location, head_response, match_fails, none_match_fails
-from eagle_node.proxy.front_ends import PRIVATE, base_url, is_direct
+from eagle_node.proxy.front_ends import NO_STORE, base_url, is_direct
 from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.registry.authorization import DENIAL_STATUSES
 from eagle_node.registry.credentials import forwarded_credentials
@@ -102,7 +102,7 @@ class HubMirror:
         name, target = split_mirror_path(http.raw_path.removesuffix("?"))
         response = await self._answer(http, self._models.hub(name), target, proxied_endpoint=None)
         if not response.prepared:  # else it is a file, or `_forward` has marked it
-            response.headers.update(PRIVATE)
+            response.headers.update(NO_STORE)
         return response
 
     def serves(self, http: web.BaseRequest, url: URL, destination: URL) -> bool:
@@ -295,7 +295,7 @@ class HubMirror:
         def rewrite(headers: Mapping[str, str]) -> CIMultiDict[str]:
             moved = with_hub_links(headers, hub=hub.url, mirror=endpoint)
             if not request.is_proxied:
-                moved.update(PRIVATE)
+                moved.update(NO_STORE)
             return moved
 
         return await self._reverse_proxy.to_url(

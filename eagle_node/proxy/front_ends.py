@@ -1,7 +1,7 @@
 """The URL by which a client has come, also through a front end such as an ingress.
 
 A front end tells it in ``Forwarded`` (RFC 7239), or in the older ``X-Forwarded-*``. A client may
-send these itself. That changes only the links in its own response, so that must be `PRIVATE`.
+send these itself. That changes only the links in its own response, which therefore has `NO_STORE`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from aiohttp import hdrs, web
 from eagle_node.common.net import Address
 from eagle_node.registry.names import BadName
 
-PRIVATE = {hdrs.CACHE_CONTROL: "private"}
-"""Forbids a front end to cache a response for other clients (RFC 9111 section 5.2.2.7)."""
+NO_STORE = {hdrs.CACHE_CONTROL: "no-store"}
+"""Forbids a front end to cache a response (RFC 9111 section 5.2.2.5)."""
 _HOST = re.compile(r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9._-]{1,253})(?P<port>:[0-9]{1,5})?")
 _PREFIX = re.compile(r"(?:/[A-Za-z0-9._~%+@:=-]+){0,16}")
 _DEFAULT_PORTS = {"http": "80", "https": "443"}

@@ -256,7 +256,7 @@ async def test_a_front_end_may_cache_no_answer_that_names_the_node(tmp_path: Pat
         for method, path in requests:
             url = here.nodes[0].proxy_url + path
             answer = await http.request(method, url, allow_redirects=False)
-            assert answer.headers["Cache-Control"] == "private", path
+            assert answer.headers["Cache-Control"] == "no-store", path
 
 
 async def test_two_hubs_have_repositories_of_the_same_name(tmp_path: Path) -> None:
