@@ -210,7 +210,7 @@ class DroppingHandler(logging.Handler):
     """Writes to ``stream``, and drops lines while its reader has stopped or its disk is full.
 
     A blocked write would stop the node, and every pull of its host. The next line that is written
-    says how many are missing.
+    says how many are missing. A slow reader still slows the node, and a full terminal may block it.
     """
 
     def __init__(self, stream: TextIO) -> None:

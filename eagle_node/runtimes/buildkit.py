@@ -86,7 +86,7 @@ def container_builders(files: HostFiles) -> list[str]:
     for pattern in _INSTANCES:
         with suppress(MirrorError, ValueError):
             for path in files.glob(pattern):
-                match json.loads(files.read(path) or b"{}"):
+                match json.loads(files.read_untrusted(path) or b"{}"):
                     case {"Driver": "docker-container", "Name": str(name)} if name.isprintable():
                         names.append(name)
     return list(dict.fromkeys(names))

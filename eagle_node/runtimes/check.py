@@ -155,8 +155,8 @@ class _RuntimeCheck:
         self._files = files
         self._runtime = runtime
         self._mirror = mirror
-        self._environment = environment
-        self._socket = clients.socket_of(runtime, environment)
+        self._environment = {**environment, **daemon.environment} if daemon else environment
+        self._socket = clients.socket_of(runtime, self._environment)
         self._installed = show(files, runtime, mirror).registries
         self._mirrored = dict(self._installed)
         """Also those of Docker's ``hosts.toml`` files, which people write themselves."""
@@ -172,7 +172,6 @@ class _RuntimeCheck:
             names = [docker.HUB] if runtime is Runtime.DOCKER else mirror.registries or [ALL_OTHERS]
             self._installed = {}
             self._mirrored = dict.fromkeys(names, daemon.config)
-            self._socket = daemon.socket or self._socket
 
     async def run(self, *, has_node: bool) -> list[Finding]:
         info = await self._docker_info()

@@ -258,6 +258,14 @@ def config_of(dockerd: Daemon) -> str:
     return dockerd.value_of("--config-file") or CONFIG
 
 
+def socket_of(files: HostFiles, dockerd: Daemon) -> str | None:
+    """The Unix socket that a process has in its flags or its file, if any."""
+    hosts = [dockerd.value_of("--host", "-H") or ""]
+    with suppress(MirrorError):
+        hosts += toml_blocks.strings(_parse(files.read(config_of(dockerd))).get("hosts"))
+    return next((x.removeprefix("unix://") for x in hosts if x.startswith("unix://")), None)
+
+
 def mirrors_in(content: bytes | None) -> set[str]:
     """The URLs of the mirrors in this ``daemon.json``. Raises `MirrorError`."""
     return urls_of(_parse(content).get(KEY))

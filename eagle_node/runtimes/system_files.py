@@ -13,6 +13,7 @@ import os
 import posixpath
 import re
 import shutil
+import stat
 import subprocess
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -42,6 +43,7 @@ PROGRAM_PATH = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/
 """Where runtimes are installed."""
 _MAX_FILE_SIZE = 4 << 20
 """Bytes; containerd's own default configuration has 8 KiB."""
+_MAX_UNTRUSTED_SIZE = 64 << 10
 _MAX_LINKS = 40
 """Symbolic links on the way to one file (Linux' MAXSYMLINKS)."""
 
@@ -283,6 +285,21 @@ class HostFiles:
             raise MirrorError(f"{self.root_joined(path)} is too long to be a configuration file")
         return content
 
+    def read_untrusted(self, path: str) -> bytes:
+        """The start of a user's file. Empty if it cannot be read, or is not a regular file.
+
+        The user may swap it for a FIFO or a device at any time, and root must not open these.
+        """
+        with suppress(OSError, MirrorError):
+            handle = os.open(self.resolve(path), os.O_PATH | os.O_CLOEXEC)
+            try:
+                if stat.S_ISREG(os.fstat(handle).st_mode):
+                    with open(f"/proc/self/fd/{handle}", "rb") as file:
+                        return file.read(_MAX_UNTRUSTED_SIZE)
+            finally:
+                os.close(handle)
+        return b""
+
     def glob(self, *patterns: str) -> list[str]:
         """Paths of files that match, sorted for each pattern; ``*`` does not cross a slash.
 
@@ -351,6 +368,8 @@ class HostFiles:
         for process in Path("/proc").glob("[0-9]*") if self.is_this_host else ():
             with suppress(OSError):  # it has ended, or may not be inspected
                 if (process / "comm").read_bytes().strip() != program.encode():
+                    continue
+                if (process / "exe").stat().st_mode & stat.S_ISUID:  # any user may start that
                     continue
                 if process.stat().st_uid == 0 and (process / "root/etc").samefile("/etc"):
                     arguments = os.fsdecode((process / "cmdline").read_bytes()).split("\0")

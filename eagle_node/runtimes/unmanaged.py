@@ -12,7 +12,6 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from glob import escape
-from pathlib import Path
 
 from msgspec import Struct
 
@@ -28,6 +27,7 @@ _EMBEDDED = re.compile(r"/agent/etc/containerd/config\.toml\Z|/containerd/contai
 _ROOTLESS = {Runtime.DOCKER: "docker.sock", Runtime.CONTAINERD: "containerd-rootless"}
 """What a rootless daemon creates in its user's ``/run/user/UID``."""
 _USER_DIRECTORY = ".config/containers"
+_MAX_DROP_INS = 100
 
 
 class UnmanagedDaemon(Struct, frozen=True):
@@ -35,8 +35,18 @@ class UnmanagedDaemon(Struct, frozen=True):
 
     runtime: Runtime
     config: str
-    socket: Path | None
+    """Its path, made printable."""
+    socket: str | None
     """None: it is the runtime's usual one."""
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variable with which the runtime's client calls it."""
+        if self.socket is None:
+            return {}
+        if self.runtime is Runtime.DOCKER:
+            return {"DOCKER_HOST": f"unix://{self.socket}"}
+        return {"CONTAINERD_ADDRESS": self.socket}
 
     @property
     def text(self) -> str:
@@ -56,7 +66,7 @@ class UnmanagedDaemon(Struct, frozen=True):
 def daemons(files: HostFiles, runtime: Runtime) -> list[UnmanagedDaemon]:
     """The runtime's running daemons that are unmanaged. Only root sees them."""
     return [
-        UnmanagedDaemon(runtime, path, _socket(files, process, path, runtime))
+        UnmanagedDaemon(runtime, printable(path), _socket(files, process, path, runtime))
         for process, path in _configs(files, runtime)
         if path not in (docker.CONFIG, containerd.CONFIG)
     ]
@@ -79,21 +89,21 @@ def _configs(files: HostFiles, runtime: Runtime) -> Iterator[tuple[Daemon, str]]
                 yield process, path
 
 
-def _socket(files: HostFiles, process: Daemon, config: str, runtime: Runtime) -> Path | None:
+def _socket(files: HostFiles, process: Daemon, config: str, runtime: Runtime) -> str | None:
     if runtime is Runtime.DOCKER:
-        return None
+        return docker.socket_of(files, process)
     address = process.value_of("--address", "-a")
     with suppress(MirrorError):
         document = toml_blocks.parse(files.read(config), config)
         address = address or toml_blocks.table(document, "grpc").get("address")
-    return Path(str(address)) if address else None
+    return str(address) if address else None
 
 
 def notes(files: HostFiles, runtimes: Collection[Runtime], url: str) -> list[str]:
     """A line for each unmanaged daemon, and for each of `check_users`."""
     found = [daemon for runtime in runtimes for daemon in daemons(files, runtime)]
     return [
-        *(f"{each.text}; {each.remedy(url)}" for each in found),
+        *(f"{each.text}; mirror check tests whether it uses the node" for each in found),
         *(f"{each.text}; {each.remedy}" for each in check_users(files, runtimes, url)),
     ]
 
@@ -133,8 +143,8 @@ def _check_podman_user(files: HostFiles, directory: str, url: str) -> Iterator[F
     if not (mirrored := registries_conf.mirrored(files, url, Runtime.PODMAN)):
         return
     main = files.glob(f"{escape(directory)}/registries.conf")
-    drop_ins = files.glob(f"{escape(directory)}/registries.conf.d/*.conf")
-    contents = {path: files.read(path) or b"" for path in (*main, *drop_ins)}
+    drop_ins = files.glob(f"{escape(directory)}/registries.conf.d/*.conf")[:_MAX_DROP_INS]
+    contents = {path: files.read_untrusted(path) for path in (*main, *drop_ins)}
     has_node = any(url.partition("://")[2].encode() in each for each in contents.values())
     names = [f'"{name}"'.encode() for name in mirrored]
     overriding = [path for path in drop_ins if any(name in contents[path] for name in names)]
@@ -144,7 +154,7 @@ def _check_podman_user(files: HostFiles, directory: str, url: str) -> Iterator[F
         yield warning(Runtime.PODMAN, text, remedy)
     policies = files.glob(f"{escape(directory)}/policy.json")
     signing = files.glob(f"{escape(directory)}/registries.d/*.yaml")
-    signing += [path for path in policies if b"signedBy" in (files.read(path) or b"")]
+    signing += [path for path in policies if b"signedBy" in files.read_untrusted(path)]
     if signing and (has_node or not main):
         text = f"with {printable(signing[0])}, pulls that need a signature may fail at the node"
         remedy = "move its settings to /etc/containers, and run mirror install again"

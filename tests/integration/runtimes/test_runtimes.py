@@ -322,6 +322,7 @@ async def test_the_flags_of_a_running_dockerd_count(machine: Host) -> None:
         output = await machine.failing("install", "--runtime", "docker")
         assert "the running dockerd has --registry-mirror as a flag" in output
     async with machine.dockerd({}, config="/etc/docker/other.json"):
+        del machine.env["DOCKER_HOST"]  # the daemon's own flag names its socket
         await machine.mirror("install", "--runtime", "docker")
         output = await machine.failing("check", "--runtime", "docker")
         assert "dockerd reads /etc/docker/other.json, and not /etc/docker/daemon.json" in output

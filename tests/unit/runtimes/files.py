@@ -45,6 +45,9 @@ class MemoryFiles(HostFiles):
         content = self._contents.get(path)
         return content.encode() if isinstance(content, str) else content
 
+    def read_untrusted(self, path: str) -> bytes:
+        return self.read(path) or b""
+
     def glob(self, *patterns: str) -> list[str]:
         return [
             path

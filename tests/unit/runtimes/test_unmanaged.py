@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -34,12 +35,12 @@ class WithContainerd(MemoryFiles):
         ("--config /var/run/docker/containerd/containerd.toml", []),
         ("-c /var/lib/rancher/rke2/agent/etc/containerd/config.toml", []),
         ("--config /usr/share/containerd/config.toml", [None]),
-        ("--config /etc/other.toml", [Path("/run/other.sock")]),
-        ("--config=/etc/other.toml --address=/run/k0s.sock", [Path("/run/k0s.sock")]),
+        ("--config /etc/other.toml", ["/run/other.sock"]),
+        ("--config=/etc/other.toml --address=/run/k0s.sock", ["/run/k0s.sock"]),
     ],
 )
 def test_a_containerd_with_another_file_is_unmanaged_unless_its_parent_writes_that(
-    arguments: str, sockets: list[Path | None]
+    arguments: str, sockets: list[str | None]
 ) -> None:
     found = unmanaged.daemons(WithContainerd(arguments), Runtime.CONTAINERD)
     assert [each.socket for each in found] == sockets
@@ -58,7 +59,6 @@ def test_a_containerd_with_another_file_is_unmanaged_unless_its_parent_writes_th
         ({f"{OWN}/registries.conf": WITH_NODE}, None),
         ({f"{OWN}/registries.conf.d/a.conf": '[[registry]]\nlocation = "r.example"\n'}, None),
         ({f"{OWN}/policy.json": '"insecureAcceptAnything"'}, None),
-        ({f"{OWN}/registries.conf": "#" * (5 << 20)}, None),
     ],
 )
 def test_a_users_own_runtime_is_named_if_the_mirror_does_not_work_for_it(
@@ -70,3 +70,10 @@ def test_a_users_own_runtime_is_named_if_the_mirror_does_not_work_for_it(
     notes = unmanaged.notes(HostFiles(tmp_path), ALL, DEFAULT_PROXY)
     assert len(notes) == bool(expected)
     assert expected is None or expected in notes[0]
+
+
+def test_a_users_file_neither_holds_root_nor_fills_its_memory(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "fifo")
+    write(tmp_path, "long", "#" * (5 << 20))
+    assert HostFiles(tmp_path).read_untrusted("/fifo") == b""
+    assert 0 < len(HostFiles(tmp_path).read_untrusted("/long")) < 1 << 20
