@@ -293,8 +293,10 @@ class HostFiles:
         with suppress(OSError, MirrorError):
             handle = os.open(self.resolve(path), os.O_PATH | os.O_CLOEXEC)
             try:
-                if stat.S_ISREG(os.fstat(handle).st_mode):
-                    with open(f"/proc/self/fd/{handle}", "rb") as file:
+                found = os.fstat(handle)
+                if stat.S_ISREG(found.st_mode) and found.st_size:  # files in /proc have no size
+                    flags = os.O_RDONLY | os.O_NONBLOCK  # the user may hold a lease on it
+                    with open(os.open(f"/proc/self/fd/{handle}", flags), "rb") as file:
                         return file.read(_MAX_UNTRUSTED_SIZE)
             finally:
                 os.close(handle)

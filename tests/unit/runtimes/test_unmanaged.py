@@ -76,4 +76,5 @@ def test_a_users_file_neither_holds_root_nor_fills_its_memory(tmp_path: Path) ->
     os.mkfifo(tmp_path / "fifo")
     write(tmp_path, "long", "#" * (5 << 20))
     assert HostFiles(tmp_path).read_untrusted("/fifo") == b""
+    assert HostFiles().read_untrusted("/proc/self/status") == b""
     assert 0 < len(HostFiles(tmp_path).read_untrusted("/long")) < 1 << 20
