@@ -65,7 +65,7 @@ class RefusedAddress(Unavailable, OSError):
 class _Lookup(Struct):
     """A lookup that is running, or whose result no caller has taken."""
 
-    outcome: asyncio.Future[Sequence[ResolvedAddress] | DnsError]
+    outcome: asyncio.Future[Sequence[ResolvedAddress]]
     started_at: float
     expires_at: float = math.inf
 
@@ -111,9 +111,7 @@ class Resolver:
             raise DnsTimeout(dns_timeout_text(host))
         if self._lookups.get(host) is lookup:
             del self._lookups[host]
-        if isinstance(found := lookup.outcome.result(), DnsError):
-            raise found
-        return found
+        return lookup.outcome.result()
 
     def is_resolving(self, host: str) -> bool:
         """Whether a look-up of ``host`` still runs, even if its callers have timed out."""
@@ -131,20 +129,18 @@ class Resolver:
         self._lookups[host] = _Lookup(outcome, now)
         return self._lookups[host]
 
-    def _look_up(self, host: str) -> Sequence[ResolvedAddress] | DnsError:
+    def _look_up(self, host: str) -> Sequence[ResolvedAddress]:
         try:
             return self._ask(host)
         except (OSError, UnicodeError) as error:
             if isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN:
-                return DnsTimeout(dns_timeout_text(host))
-            return DnsError(f"host name {host} does not resolve ({_dns_servers()})")
+                raise DnsTimeout(dns_timeout_text(host)) from None
+            raise DnsError(f"host name {host} does not resolve ({_dns_servers()})") from None
 
     def _expire(self, now: float) -> None:
         """Drop late results that have expired or failed."""
         for host, lookup in list(self._lookups.items()):
-            if lookup.outcome.done() and (
-                lookup.expires_at <= now or isinstance(lookup.outcome.result(), DnsError)
-            ):
+            if lookup.outcome.done() and (lookup.expires_at <= now or lookup.outcome.exception()):
                 del self._lookups[host]
 
 

@@ -162,6 +162,23 @@ async def test_a_late_result_serves_the_next_caller_until_it_expires(
     assert len(server.asked) == lookups
 
 
+@pytest.mark.parametrize("name", ["r.test", "other.test"])
+async def test_a_late_failure_fails_no_later_lookup(server: Server, name: str) -> None:
+    def ask(host: str) -> Sequence[ResolvedAddress]:
+        found = server.ask(host)
+        if len(server.asked) == 1:
+            raise socket.gaierror(socket.EAI_AGAIN, "no answer")
+        return found
+
+    resolver = Resolver(ask=ask)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await resolver.addresses("r.test")
+    server.go.set()
+    await until(lambda: not resolver.is_resolving("r.test"))
+    assert await resolver.addresses(name) == [HERE]
+
+
 async def answers(resolver: Resolver) -> bool:
     (found,) = await asyncio.gather(resolver.addresses("r.test"), return_exceptions=True)
     return found == [HERE]
