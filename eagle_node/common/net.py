@@ -38,6 +38,8 @@ _LOOPBACK_NAMES = (
     *("localhost.localdomain", "localhost4.localdomain4", "localhost6.localdomain6"),
 )
 _MAX_ERROR_LENGTH = 300
+_KEEPALIVE_S = 30
+"""TCP probes an idle connection after this time, as in containerd."""
 
 _IP_FREEBIND = 15
 """ip(7); it holds for IPv6 too."""
@@ -479,6 +481,13 @@ def limit_receive_buffer(connection: socket.socket, rate: int) -> None:
     """Fit the kernel's buffer to a download limit, as `receive_buffer_size` says."""
     if size := receive_buffer_size(rate):
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
+
+
+def keep_alive(connection: socket.socket) -> None:
+    """Have TCP probe ``connection`` while it is idle, so that a firewall or a NAT keeps it."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
 
 
 def detached(connection: socket.socket) -> socket.socket:

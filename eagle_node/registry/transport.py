@@ -54,6 +54,7 @@ from eagle_node.common.net import (
     error_text,
     first_line,
     is_certificate_refused,
+    keep_alive,
     limit_receive_buffer,
     new_session,
     peer_address,
@@ -87,8 +88,6 @@ _SEGMENT_HEADERS = 66
 """Bytes of a full TCP segment with timestamps in an Ethernet frame; the limit is for the wire."""
 _CONNECT_S = 10.0
 """The longest connect timeout, and containerd's for TLS. A SYN is repeated after 1, 3 and 7 s."""
-_KEEPALIVE_S = 30
-"""TCP probes a quiet connection after this time, as in containerd. So a NAT keeps it."""
 _BODY_TIMEOUTS = 20
 """A body that cannot be resumed may stall for so many timeouts. containerd waits 5 minutes."""
 _MAX_HEADERS = 512
@@ -443,9 +442,7 @@ class Transport:
         self._targets.check(where, named_by)
         sock = socket.socket(family, kind, protocol)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
+        keep_alive(sock)
         limit_receive_buffer(sock, self.download.rate)
         return sock
 

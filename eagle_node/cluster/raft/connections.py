@@ -33,7 +33,7 @@ from eagle_node.common.budget import STALLED, Claim, current_budget
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import Malformed
 from eagle_node.common.listener import PeerListener, Preface, connect
-from eagle_node.common.net import Address, detached, peer_address
+from eagle_node.common.net import Address, detached, keep_alive, peer_address
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.tls_server import TlsServer
 from eagle_node.common.values import BoundedDict, NodeId
@@ -98,6 +98,7 @@ class _Connection(asyncio.BufferedProtocol):
             if (tcp := transport.get_extra_info("socket")) is not None:
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MS)
+                keep_alive(tcp)  # followers send each other nothing until an election
                 if not transport.get_extra_info("peercert"):
                     self._claim = current_budget().connections.empty_claim(host_of(tcp), STALLED)
                     self._claim.end = self.abort

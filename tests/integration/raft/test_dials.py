@@ -16,6 +16,7 @@ from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import KeyRing
 from tests.integration.raft.test_wrong_members import OTHER, REQUEST, endpoint, until_delivered
 from tests.support.listener import ANY, peer_listener
+from tests.support.process import run
 from tests.support.waiting import until
 from tests.unit.cluster.raft.builders import member, node_id
 
@@ -60,6 +61,20 @@ async def test_a_member_waits_for_a_leader_that_is_busy_with_other_handshakes() 
             await asyncio.sleep(3)
             async with background(listener.serve(), name="peer listener"):
                 await until(lambda: events)
+
+
+async def test_an_idle_connection_is_probed_so_that_a_firewall_keeps_it() -> None:
+    async with (
+        endpoint(2, NodeIdentity(KEY)) as (_, address, events),
+        endpoint(1, NodeIdentity(KEY)) as (own, _, _),
+    ):
+        await until_delivered(own, address, events)
+
+        async def has_keepalive() -> bool:
+            listed = await run(["ss", "--tcp", "--options", "dst", str(address)])
+            return "timer:(keepalive" in listed.stdout
+
+        await until(has_keepalive)
 
 
 async def test_a_dial_that_hangs_in_its_handshake_does_not_hold_up_a_move() -> None:
