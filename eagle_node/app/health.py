@@ -209,6 +209,8 @@ class NetworkMonitor:
         if fault is not path.fault:
             path.fault = fault
             path.fault_since = path.checked_at
+            if fault is _Fault.MTU:  # it is often this host's, and then the next seeder has it too
+                self._need(self._regular_targets(), path.checked_at, within_s=_RECHECK_S)
         if path.confirmed is not None and path.confirmed is not before:
             log.warning("%s; %s", _describe(path.confirmed, [node]), path.confirmed.value[1])
         elif before is not None and fault is None and check.outcome is Outcome.WORKS:
