@@ -167,7 +167,7 @@ class RegistryClient(RegistryApi):
 
     async def __aenter__(self) -> Self:
         await self._transport.__aenter__()
-        self._logins.check_config()
+        await self._logins.check_config()
         if proxies := self.endpoints.proxies():
             log.info("registries are asked through %s", ", ".join(proxies))
         return self

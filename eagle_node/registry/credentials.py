@@ -20,12 +20,13 @@ import msgspec
 from msgspec import Struct
 
 from eagle_node.common import clock
-from eagle_node.common.errors import Unavailable
+from eagle_node.common.errors import Overloaded, Unavailable
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.files import file_version
 from eagle_node.common.net import Address, error_text, is_loopback
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.text import is_signed
+from eagle_node.common.threads import start_thread
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import DOCKER_HUB, BadName, BlobRef, Repository, parse_registry
 
@@ -79,6 +80,8 @@ HELPER_TTL_S = 60.0
 _MAX_HELPER_RESULTS = 1024
 _MIN_HELPER_AGE_S = 1.0
 """Denials run a helper at most once in this time, because all layers of a pull fail together."""
+_READ_S = 2.0
+"""The file is waited for so long. It may be in a home directory on NFS."""
 _HUB_SERVER = "https://index.docker.io/v1/"
 """The name that credential helpers know Docker Hub by, from the days of the v1 protocol."""
 _HELPER = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9._-]*)?\Z")
@@ -214,12 +217,19 @@ def _helper_name(name: object) -> str:
     return name
 
 
+def _read_if_changed(path: Path, known: object) -> tuple[object, str | None]:
+    """The file's version, and its text unless that version is ``known``; blocks."""
+    version = file_version(path)
+    is_known = version is not None and version == known
+    return version, None if is_known else path.read_text("utf-8")
+
+
 class DockerCredentials:
     """Finds a registry's login in the ``config.json`` at ``path``.
 
     The file is reloaded when it changes. A missing file means no logins. A malformed file, and a
     helper that fails or exceeds ``helper_timeout_s``, raise `Unavailable`, because an anonymous
-    request would hide the problem.
+    request would hide the problem. While the file's file system hangs, its last content counts.
     """
 
     def __init__(
@@ -230,22 +240,24 @@ class DockerCredentials:
         self._version: object = None
         self._config = DockerConfig()
         self._is_missing = False
+        self._reading: asyncio.Future[tuple[object, str | None]] | None = None
+        self._reading_since = 0.0
         self._helper_results = ExpiringDict[str, RegistryLogin | Unavailable | None](
             _MAX_HELPER_RESULTS, HELPER_TTL_S, clock=clock
         )
         """Each registry's login from its helper, or the timeout of that."""
         self._in_flight = SingleFlight[str, RegistryLogin | None]("credential helper")
 
-    def check_config(self) -> None:
+    async def check_config(self) -> None:
         """Log problems with the file at start-up."""
         try:
-            self._current()
+            await self._current()
         except Unavailable as error:
             log.warning("%s (--docker-config)", error)
 
     async def get(self, registry: str) -> RegistryLogin | None:
         """The node's login for ``registry``, used for clients without credentials."""
-        config = self._current()
+        config = await self._current()
         login = None
         if helper := config.helpers.get(registry, config.default_helper):
             try:
@@ -271,13 +283,19 @@ class DockerCredentials:
             return credentials  # the error is raised when the login is used
         return ANONYMOUS if is_anonymous else credentials
 
-    def _current(self) -> DockerConfig:
-        path = self._path
-        version = file_version(self._path)
-        if path is None or (version is not None and version == self._version):
+    async def _current(self) -> DockerConfig:
+        if (path := self._path) is None:
             return self._config
         try:
-            self._config = parse_docker_config(path.read_text("utf-8"))
+            version, text = await self._read(path)
+            if text is None or (version is not None and version == self._version):
+                return self._config
+            self._config = parse_docker_config(text)
+        except (TimeoutError, Overloaded):
+            if self._version is None:
+                why = "its file system does not answer"
+                raise Unavailable(f"cannot read credentials {path}: {why}") from None
+            return self._config
         except FileNotFoundError:
             if not self._is_missing:
                 result = "clients without credentials pull anonymously"
@@ -299,6 +317,14 @@ class DockerCredentials:
         self._is_missing = False
         self._helper_results.clear()
         return self._config
+
+    async def _read(self, path: Path) -> tuple[object, str | None]:
+        """`_read_if_changed` in one thread at a time. Raises `TimeoutError` while that hangs."""
+        if self._reading is None or self._reading.done():
+            self._reading = start_thread(_read_if_changed, path, self._version)
+            self._reading_since = clock.now()
+        async with clock.timeout(max(0.0, self._reading_since + _READ_S - clock.now())):
+            return await asyncio.shield(self._reading)
 
     async def _run(self, helper: str, registry: str) -> RegistryLogin | None:
         program = f"docker-credential-{helper}"

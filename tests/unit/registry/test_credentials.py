@@ -266,21 +266,36 @@ async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helper: Inst
     assert await credentials.renew("a.test") == basic("user", "4")
 
 
-def test_problems_with_the_file_are_logged_at_the_start_and_a_missing_one_once(
+async def test_problems_with_the_file_are_logged_at_the_start_and_a_missing_one_once(
     config: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
     credentials = DockerCredentials(config)
-    credentials.check_config()
-    credentials.check_config()
+    await credentials.check_config()
+    await credentials.check_config()
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert f"there is no {config} (--docker-config)" in caplog.text
     write(config, auths={})
-    credentials.check_config()
+    await credentials.check_config()
     assert caplog.messages[1:] == [f"{config} (--docker-config) exists now"]
     write(config, "{")
-    credentials.check_config()
+    await credentials.check_config()
     assert "malformed credentials file" in caplog.text
+
+
+async def test_while_the_file_hangs_its_last_content_counts(config: Path) -> None:
+    """A FIFO hangs as a network file system does."""
+    write(config, auths={"a.test": {"username": "user", "password": "1"}})
+    credentials = DockerCredentials(config)
+    await credentials.check_config()
+    os.mkfifo(fifo := config.with_name("fifo"))
+    os.replace(fifo, config)
+    try:
+        assert await credentials.get("a.test") == basic("user", "1")
+        with pytest.raises(Unavailable, match="its file system does not answer"):
+            await DockerCredentials(config).get("a.test")
+    finally:
+        os.close(os.open(config, os.O_RDWR))
 
 
 HERE, THERE = Address("127.0.0.1", 1), Address("192.0.2.1", 1)
