@@ -323,8 +323,10 @@ class DockerCredentials:
         if self._reading is None or self._reading.done():
             self._reading = start_thread(_read_if_changed, path, self._version)
             self._reading_since = clock.now()
+        reading = self._reading
         async with clock.timeout(max(0.0, self._reading_since + _READ_S - clock.now())):
-            return await asyncio.shield(self._reading)
+            await asyncio.wait([reading])
+        return reading.result()
 
     async def _run(self, helper: str, registry: str) -> RegistryLogin | None:
         program = f"docker-credential-{helper}"

@@ -111,7 +111,7 @@ class Waiter:
 
         The next server is asked after a failure, or after a mirror's head start. The earlier
         request then goes on, because a site may reach only that mirror. If the registry refuses,
-        it gets that time once more. A mirror that is overtaken counts as failing.
+        the mirror gets its time once more. A mirror that is overtaken counts as failing.
         """
         waits_s = [self._head_start_s(name) for name, _ in mirrors]
         asks = [*(ask for _, ask in mirrors), registry]
