@@ -302,6 +302,11 @@ class _RuntimeCheck:
             return [error(runtime, text, str(RESTARTS[runtime]))]
         if self._unmanaged and url not in clients.docker_mirrors(info):
             return [error(runtime, self._unmanaged.text, self._unmanaged.remedy(url))]
+        if self._unmanaged and docker.HUB not in docker.mirrored_by_hand(
+            self._unmanaged.files, url
+        ):
+            text = f"dockerd sees no {docker.HUB_HOSTS} with the node; Docker 28 and later need it"
+            return [warning(runtime, text, unmanaged.SEE_DOCS)]
         if docker.HUB in self._installed and url not in clients.docker_mirrors(info):
             text = f"dockerd has not read {docker.CONFIG} since it was changed"
             return [error(runtime, text, str(ACTIVATIONS[runtime]))]

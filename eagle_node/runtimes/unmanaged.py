@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from glob import escape
+from pathlib import Path
 
 from msgspec import Struct
 
@@ -38,6 +39,12 @@ class UnmanagedDaemon(Struct, frozen=True):
     """Its path, made printable."""
     socket: str | None
     """None: it is the runtime's usual one."""
+    pid: int
+
+    @property
+    def files(self) -> HostFiles:
+        """The files as it sees them. A snap has directories of its own in ``/etc``."""
+        return HostFiles(Path(f"/proc/{self.pid}/root"))
 
     @property
     def environment(self) -> dict[str, str]:
@@ -66,7 +73,9 @@ class UnmanagedDaemon(Struct, frozen=True):
 def daemons(files: HostFiles, runtime: Runtime) -> list[UnmanagedDaemon]:
     """The runtime's running daemons that are unmanaged. Only root sees them."""
     return [
-        UnmanagedDaemon(runtime, printable(path), _socket(files, process, path, runtime))
+        UnmanagedDaemon(
+            runtime, printable(path), _socket(files, process, path, runtime), process.pid
+        )
         for process, path in _configs(files, runtime)
         if path not in (docker.CONFIG, containerd.CONFIG)
     ]

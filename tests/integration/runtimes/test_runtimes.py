@@ -328,6 +328,20 @@ async def test_the_flags_of_a_running_dockerd_count(machine: Host) -> None:
         assert "dockerd reads /etc/docker/other.json, and not /etc/docker/daemon.json" in output
 
 
+async def test_a_dockerd_with_another_file_needs_its_hosts_file_too(
+    here: Site[Registry], machine: Host
+) -> None:
+    node = await here.node("node", f"--registry=docker.io={here.registry.url}")
+    flags = ("--runtime", "docker", "--proxy", node.proxy_url)
+    machine.write("docker/other.json", json.dumps({"registry-mirrors": [node.proxy_url]}))
+    async with machine.dockerd({}, config="/etc/docker/other.json"):
+        output = await machine.mirror("check", *flags)
+        assert "are pulled through the node" in output
+        assert "Docker 28 and later need it" in output
+        machine.write("docker/certs.d/docker.io/hosts.toml", f'[host."{node.proxy_url}"]\n')
+        assert "Docker 28 and later need it" not in await machine.mirror("check", *flags)
+
+
 async def test_a_containerd_with_another_file_is_judged_by_its_pulls(
     here: Site[Registry], machine: Host
 ) -> None:
