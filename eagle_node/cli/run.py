@@ -240,7 +240,10 @@ class DroppingHandler(logging.Handler):
         return log.makeRecord(log.name, logging.WARNING, "", 0, message, (self._dropped,), None)
 
     def _send(self, *, timeout_s: float) -> None:
-        """A writable pipe has room for ``PIPE_BUF`` bytes. Other processes share its flags."""
+        """Write in steps of ``PIPE_BUF`` bytes, which a writable pipe takes without blocking.
+
+        ``O_NONBLOCK`` is not set, because it would also apply to other writers of the stream.
+        """
         with suppress(OSError):
             while self._unsent and select.select([], [self._stream], [], timeout_s)[1]:
                 count = os.write(self._stream.fileno(), self._unsent[: select.PIPE_BUF])
