@@ -27,6 +27,7 @@ from eagle_node.config.values import KeepEntry
 from eagle_node.download.manager import DownloadManager
 from eagle_node.hub.models import HubClient, Models, Selected
 from eagle_node.hub.names import HubReference, full_name, is_model, parse_model
+from eagle_node.preheat.signatures import cache_signatures
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     ClientCredentials,
@@ -62,6 +63,8 @@ class _Item(Struct):
     """It is true until the labels are known, so that no blob is evicted meanwhile."""
     former: Sequence[BlobDescriptor] = ()
     """The blobs that the name had before. They are kept until `blobs` are here."""
+    signatures: Sequence[Digest] = ()
+    """The blobs of an image's signatures. They are kept too, but the image counts without them."""
     has_room: bool = True
     """Without room for all blobs none is protected, or they would leave none for pulls."""
     is_downloading: bool = False
@@ -172,10 +175,10 @@ class Keeper:
                 item.work.cancel()
 
     def _protect(self) -> None:
-        selected = (item for item in self._items if item.is_selected and item.has_room)
-        self._cache.space.protect(
-            blob.digest for each in selected for blob in (*each.blobs, *each.former)
-        )
+        selected = [item for item in self._items if item.is_selected and item.has_room]
+        blobs = [blob.digest for each in selected for blob in (*each.blobs, *each.former)]
+        signatures = [digest for each in selected for digest in each.signatures]
+        self._cache.space.protect([*blobs, *signatures])
 
     async def _refresh(self, item: _Item) -> None:
         """Resolve the name, download what is missing, and renew the permissions of the rest."""
@@ -248,6 +251,9 @@ class Keeper:
             raise Unavailable("its manifest names no blobs")
         content = ManifestContent(blobs=blobs)
         self._on_image(image.repository, image.reference, resolved.digest, content)
+        item.signatures = await cache_signatures(
+            self._manifests, self._manager, image.repository, resolved.manifests, credentials
+        )
         named = {BlobRef(image.repository, blob.digest): blob for blob in blobs}
         return _Resolved(named, credentials)
 

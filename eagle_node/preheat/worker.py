@@ -25,6 +25,7 @@ from eagle_node.hub.names import (
     repository_of_file,
 )
 from eagle_node.hub.quota import retry_at_quota_reset
+from eagle_node.preheat.signatures import cache_signatures
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     Credentials,
@@ -292,7 +293,10 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         image = ImageReference(_repository_of(task), parse_reference(task.reference))
         found = await resolve_as_runtime(self.manifests, image, credentials)
         if found.digest != task.manifest:  # the seeder's answer may predate a push
-            await resolve_as_runtime(self.manifests, image, credentials, no_cache=True)
+            found = await resolve_as_runtime(self.manifests, image, credentials, no_cache=True)
+        await cache_signatures(
+            self.manifests, self.manager, image.repository, found.manifests, credentials
+        )
 
     async def _resolve_model(
         self, task: PreheatTask, credentials: Credentials, resolved: set[str]

@@ -24,7 +24,7 @@ from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.tracing import note
-from eagle_node.common.values import BoundedDict, Digest, digest_of
+from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.proxy.blobs import (
     API_VERSION,
     Forward,
@@ -41,7 +41,7 @@ from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.endpoints import Endpoints, with_mirror_links, without_ns
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, manifest_content
 from eagle_node.registry.manifests import ManifestCache, Query
-from eagle_node.registry.names import REFERRERS_TAG, BlobRef, ImageReference, OtherRoute, Repository
+from eagle_node.registry.names import BlobRef, ImageReference, OtherRoute, Repository
 from eagle_node.registry.responses import Manifest
 
 log = logging.getLogger(__name__)
@@ -228,21 +228,11 @@ class ManifestHandler(Struct, frozen=True):
     async def _manifest(
         self, request: web.BaseRequest, query: ManifestQuery, client: Client
     ) -> Manifest:
-        """Clients look for signatures under tags that may be absent, so a 404 is kept too.
-
-        It is kept as a permission, and is the stale answer if there is no manifest.
-        """
-        if not REFERRERS_TAG.fullmatch(query.reference):
-            return await self._get(request, query, client)
-        authorizations = self.manifests.authorizations
-        absence = query.permission(digest_of(f"no {query.reference}".encode()))
-        credentials = await authorizations.effective_credentials(absence, query.credentials)
+        """In an outage, the last 404 for a signature is the stale answer if there is no other."""
         try:
             return await self._get(request, query, client)
         except EagleError as error:
-            if isinstance(error, Denied) and error.status == 404:
-                authorizations.put_allowed(absence, credentials)
-            elif is_outage(error) and await authorizations.get_stale(absence, credentials):
+            if is_outage(error) and await self.manifests.was_absent(query):
                 why = f"{error}; it had no manifest {query} when it last answered"
                 raise Denied(why, status=404, code="MANIFEST_UNKNOWN") from error
             raise

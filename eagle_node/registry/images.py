@@ -462,6 +462,8 @@ class ResolvedImage(Struct, frozen=True, kw_only=True):
     top: bytes
     """The manifest or index that its name leads to."""
     blobs: tuple[BlobDescriptor, ...]
+    manifests: tuple[Digest, ...] = ()
+    """From `resolve_as_runtime`: ``top``, and the manifests below it that have these blobs."""
 
     @property
     def digest(self) -> Digest:
@@ -488,12 +490,10 @@ async def resolve_as_runtime(
 
     top = await read(image.reference)
     selector = ManifestSelector(image=str(image), read=read, read_config=no_config)
-    blobs = [
-        blob
-        for manifest in await selector.select(top, parse_platform(""), strict=False)
-        for blob in all_image_blobs(manifest.body, image=str(image))
-    ]
-    return ResolvedImage(top=top.body, blobs=tuple(blobs))
+    selected = await selector.select(top, parse_platform(""), strict=False)
+    blobs = [blob for each in selected for blob in all_image_blobs(each.body, image=str(image))]
+    digests = dict.fromkeys(digest_of(each.body) for each in (top, *selected))
+    return ResolvedImage(top=top.body, blobs=tuple(blobs), manifests=tuple(digests))
 
 
 async def resolve_image(

@@ -22,8 +22,8 @@ from eagle_node.common.sqlite import AnswerStore, OptionalStore, parsing_rows, r
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
-from eagle_node.registry.documents import DocumentQuery
-from eagle_node.registry.names import BlobRef, Repository
+from eagle_node.registry.documents import DocumentQuery, Revocation
+from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
 log = logging.getLogger(__name__)
@@ -305,6 +305,16 @@ class ManifestCache:
             return False
         return await self._stale(replace(query, credentials=credentials)) is None
 
+    async def was_absent(self, query: ManifestQuery) -> bool:
+        """Whether this client got a 404 for this tag of signatures within ``--stale-if-error``.
+
+        Clients take that for an image without signatures, but fail at any other error.
+        """
+        if not _is_for_referrers(query):
+            return False
+        credentials = await self._source.effective_credentials(query.registry, query.credentials)
+        return await self.authorizations.get_stale(_absence(query), credentials) is not None
+
     async def _immutable(self, query: Query) -> Manifest | None:
         """The stored answer, if it never changes and the client's permission is cached."""
         if not _is_immutable(query) or query.no_cache:
@@ -330,6 +340,8 @@ class ManifestCache:
                 if not _is_head(query) or error.status in DENIAL_STATUSES:  # a GET may work
                     self._recent[key] = error.copy()
                 await self._revoke(query, error)
+                if error.status == 404 and _is_for_referrers(query):
+                    self.authorizations.put_allowed(_absence(query), query.credentials)
                 raise
             if found := await self._stale(query):
                 return replace(found, rate_limited=isinstance(error, Denied))
@@ -416,7 +428,7 @@ class ManifestCache:
 
     async def _revoke(self, query: Query, denial: Denied) -> None:
         """Revoke the client's permissions for the digest, or for all digests of the tag."""
-        match query.revocation(denial) if isinstance(query, DocumentQuery) else "repository":
+        match _revocation(query, denial):
             case "nothing":
                 return
             case "document" if denial.status in DENIAL_STATUSES:
@@ -475,6 +487,23 @@ def _confirmation(query: Query, digest: Digest) -> BlobRef:
     """
     name = f"{query.reference}@{digest}".encode("utf-8", "surrogateescape")
     return BlobRef(query.repository, digest_of(name), is_manifest=True)
+
+
+def _absence(query: Query) -> BlobRef:
+    """The name of a permission that opens nothing, and only dates a 404 for a tag."""
+    return query.permission(digest_of(f"no {query.reference}".encode()))
+
+
+def _is_for_referrers(query: Query) -> bool:
+    """Whether it names a tag under which clients look for signatures and other referrers."""
+    return isinstance(query, ManifestQuery) and bool(REFERRERS_TAG.fullmatch(query.reference))
+
+
+def _revocation(query: Query, denial: Denied) -> Revocation:
+    """What ``denial`` ends. A registry with a list of allowed tags may forbid only signatures."""
+    if isinstance(query, DocumentQuery):
+        return query.revocation(denial)
+    return "document" if denial.status == 403 and _is_for_referrers(query) else "repository"
 
 
 def _is_head(query: Query) -> bool:

@@ -234,20 +234,26 @@ async def test_the_library_of_crio_reads_the_drop_in_for_well_known_registries(
     assert (await traffic(node))["served_bytes"] > 0
 
 
+async def sign(image: Image, registry: Registry) -> None:
+    """Push a sigstore attachment, as cosign does."""
+    payload = ("application/vnd.dev.cosign.simplesigning.v1+json", b'{"critical": {}}')
+    attachment = artifact(SIGNATURE, OCI_CONFIG, payload)
+    await attachment.push(registry, REPOSITORY, f"{image.digest.replace(':', '-')}.sig")
+
+
+async def copied_signatures(machine: Host, tag: str) -> int:
+    """Copy an image with skopeo; the number of its signatures."""
+    target = machine.directory / "copy"
+    await machine.run("skopeo", "copy", f"docker://{APP}:{tag}", f"dir:{target}")
+    return len(list(target.glob("signature-*")))
+
+
 async def test_skopeo_gets_the_same_signatures_with_the_mirror(
     here: Site[Registry], machine: Host, images: list[Image]
 ) -> None:
     """A sigstore attachment comes through the node. A lookaside store keeps the node out."""
 
-    async def signatures() -> int:
-        target = machine.directory / "copy"
-        await machine.run("skopeo", "copy", f"docker://{APP}:0", f"dir:{target}")
-        return len(list(target.glob("signature-*")))
-
-    digest = images[0].digest
-    payload = ("application/vnd.dev.cosign.simplesigning.v1+json", b'{"critical": {}}')
-    attachment = artifact(SIGNATURE, OCI_CONFIG, payload)
-    await attachment.push(here.registry, REPOSITORY, f"{digest.replace(':', '-')}.sig")
+    await sign(images[0], here.registry)
     node = await here.node("a")
     flags = ("--runtime", "podman", "--proxy", node.proxy_url, "--registry", NAME)
     await machine.mirror("install", *flags)
@@ -256,9 +262,9 @@ async def test_skopeo_gets_the_same_signatures_with_the_mirror(
         f"docker:\n  {APP}:\n    use-sigstore-attachments: true",
     )
     assert "it finds no signatures through the node" in await machine.failing("check", *flags)
-    assert await signatures() == 0
+    assert await copied_signatures(machine, "0") == 0
     await machine.mirror("install", *flags)
-    assert await signatures() == 1
+    assert await copied_signatures(machine, "0") == 1
     settings.write_text(f"docker:\n  {NAME}:\n    use-sigstore-attachments: true")
     await machine.mirror("install", *flags)
     assert f"images of {NAME} are pulled through the node" in await machine.mirror("check", *flags)
@@ -266,6 +272,28 @@ async def test_skopeo_gets_the_same_signatures_with_the_mirror(
     settings.write_text(f"docker:\n  {APP}:\n    lookaside: https://signatures.example")
     assert "are in a lookaside store" in await machine.mirror("install", *flags)
     assert "does not pull through the node" in await machine.mirror("show", *flags[:4])
+
+
+@pytest.mark.parametrize("way", ["preheat", "keep"])
+async def test_a_cached_image_has_its_signatures_in_an_outage(
+    here: Site[Registry], machine: Host, images: list[Image], way: str
+) -> None:
+    """skopeo asks for those of its platform's manifest, and needs a 404 if there are none."""
+    await sign(images[0], here.registry)
+    await push_attested(images[0], here.registry, "signed")
+    names = [f"{APP}:signed", f"{APP}:1"]
+    node = await here.node("a", *(f"--keep={name}" for name in names if way == "keep"))
+    for name in names if way == "preheat" else ():
+        await run([*EAGLE_NODE, "preheat", name, "--api", node.api_url])
+    await node.until_status(lambda now: all(each["state"] == "kept" for each in now["kept"]))
+    await here.registry.process.kill()
+    await node.restart()  # it forgets the answers that are still fresh
+    settings = f"docker:\n  {APP}:\n    use-sigstore-attachments: true"
+    machine.write("containers/registries.d/site.yaml", settings)
+    flags = ("--runtime", "podman", "--proxy", node.proxy_url, "--registry", NAME)
+    await machine.mirror("install", *flags)
+    assert await copied_signatures(machine, "signed") == 1
+    assert await copied_signatures(machine, "1") == 0
 
 
 async def test_docker_uses_the_node_and_falls_back(tmp_path: Path, images: list[Image]) -> None:

@@ -222,6 +222,20 @@ async def test_a_denial_revokes_the_clients_permissions_by_tag_and_digest(
     assert await env.outcomes(TAG, BY_DIGEST, by=BOB) == {"stale"}
 
 
+@pytest.mark.parametrize(("status", "left"), [(401, "down"), (403, "stale"), (404, "stale")])
+async def test_a_forbidden_signature_leaves_the_permission_for_its_image(
+    env: Setup, status: int, left: str
+) -> None:
+    signature = replace(TAG, reference=Tag(f"{DIGEST.replace(':', '-')}.sig"), credentials=ALICE)
+    await env.get(TAG)
+    env.error = denied(status)
+    assert await env.outcomes(signature) == {status}
+    env.error, env.now = DOWN, env.now + 11
+    assert await env.outcomes(TAG) == {left}
+    assert await env.cache.was_absent(signature) is (status == 404)
+    assert not await env.cache.was_absent(replace(signature, credentials=BOB))
+
+
 async def test_a_deleted_tag_is_revoked_for_every_accept_header(env: Setup) -> None:
     env.response = INDEX
     await env.get(BOTH)
