@@ -16,6 +16,7 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, aclosing, suppress
+from functools import partial
 
 import msgspec
 from msgspec import Struct
@@ -33,10 +34,11 @@ from eagle_node.cluster.lease_store import (
 from eagle_node.cluster.raft.messages import ClusterState, LeaseRecord
 from eagle_node.common import clock
 from eagle_node.common.dial import client_tls_context, load_client_certificate
-from eagle_node.common.errors import Finding, StartError, Unavailable, warning
-from eagle_node.common.files import file_version
+from eagle_node.common.errors import Finding, Overloaded, StartError, Unavailable, warning
+from eagle_node.common.files import file_versions
 from eagle_node.common.net import error_text, is_certificate_refused, new_session, read_body
 from eagle_node.common.text import printable
+from eagle_node.common.threads import FileAccess
 from eagle_node.common.values import NodeId
 from eagle_node.config.values import EtcdOption
 
@@ -110,7 +112,9 @@ class _EtcdClient:
         self._token_ttl_s = token_ttl_s
         self._log_in_at = 0.0
         """When the token expires. etcd does not always say so."""
-        self._tls_versions = _tls_versions(option)
+        files = (option.ca_file, option.client_cert_file, option.client_key_file)
+        self._tls_versions = file_versions(*files)
+        self._tls_files = FileAccess(partial(file_versions, *files))
         self._tls = _tls(option) if option.urls[0].startswith("https") else None
         self._session = new_session(TCPConnector())
 
@@ -156,7 +160,10 @@ class _EtcdClient:
 
     async def _reload_tls(self) -> None:
         """Use the certificates that were renewed. Files that cannot be used change nothing."""
-        versions = _tls_versions(self._option)
+        try:
+            versions = await self._tls_files.run()
+        except (TimeoutError, Overloaded):
+            return
         if self._tls is None or versions == self._tls_versions:
             return
         try:
@@ -179,11 +186,6 @@ def _refusal(status: int, body: bytes) -> _EtcdError:
         return msgspec.json.decode(body, type=_EtcdError)
     except msgspec.MsgspecError:
         return _EtcdError(f"it answers {status}: {_text(body[:200].strip())}", _UNAVAILABLE)
-
-
-def _tls_versions(option: EtcdOption) -> object:
-    files = (option.ca_file, option.client_cert_file, option.client_key_file)
-    return tuple(map(file_version, files))
 
 
 def _tls(option: EtcdOption) -> ssl.SSLContext:

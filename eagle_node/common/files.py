@@ -178,6 +178,11 @@ def file_version(path: Path | None) -> tuple[int, ...] | None:
     return s and (s.st_ino, s.st_mtime_ns, s.st_ctime_ns, s.st_size, s.st_mode, s.st_uid)
 
 
+def file_versions(*paths: Path | None) -> object:
+    """A value that changes with the `file_version` of any of ``paths``."""
+    return tuple(map(file_version, paths))
+
+
 class _Report(msgspec.Struct):
     findings: list[Finding]
 

@@ -21,8 +21,9 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
+from eagle_node.common import clock
 from eagle_node.common.errors import Overloaded
 from eagle_node.common.tasks import retrieve_error
 
@@ -34,6 +35,8 @@ _NO_THREAD = (
 )
 MAX_THREADS = 1024
 """Four times what `common.budget` grants, so only calls that hang can reach it."""
+_FILE_SYSTEM_S = 2.0
+"""A file system that does not answer for so long counts as hanging."""
 _CORES = len(os.sched_getaffinity(0))
 
 
@@ -103,6 +106,32 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
         future.set_exception(error)
         retrieve_error(future)
     return future
+
+
+class FileAccess(Generic[T]):
+    """Repeated ``work`` with files that may be on a file system that hangs, such as NFS.
+
+    It runs in one thread at a time, and callers share its outcome. So a hang costs one thread, and
+    delays only the callers of its first two seconds.
+    """
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        self._work = work
+        self._running: asyncio.Future[T] | None = None
+        self._started_at = 0.0
+
+    async def run(self) -> T:
+        """The result of ``work``. Raises its error, `Overloaded`, or `TimeoutError` in a hang."""
+        if self._running is None or self._running.done():
+            self._running = start_thread(self._work)
+            self._started_at = clock.now()
+        running = self._running
+        with suppress(TimeoutError):
+            async with clock.timeout(max(0.0, self._started_at + _FILE_SYSTEM_S - clock.now())):
+                await asyncio.wait([running])
+        if not running.done():
+            raise TimeoutError("its file system does not answer")
+        return running.result()
 
 
 def started_executor(threads: int, name: str) -> ThreadPoolExecutor:

@@ -5,6 +5,7 @@
 ``credentials``    docker's ``config.json``, and which credentials other nodes may see
 ``endpoints``      the URL and HTTP proxy of each registry; links that lead back to the mirror
 ``transport``      one HTTP request: DNS, TLS, redirects
+``tls``            the CAs and client certificates of registries
 ``redirects``      which URLs a server may lead to
 ``connections``    the requests for blobs, whose bodies threads read
 ``responses``      parses and validates responses

@@ -26,7 +26,7 @@ from eagle_node.common.files import file_version
 from eagle_node.common.net import Address, error_text, is_loopback
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.text import is_signed
-from eagle_node.common.threads import start_thread
+from eagle_node.common.threads import FileAccess
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import DOCKER_HUB, BadName, BlobRef, Repository, parse_registry
 
@@ -80,8 +80,6 @@ HELPER_TTL_S = 60.0
 _MAX_HELPER_RESULTS = 1024
 _MIN_HELPER_AGE_S = 1.0
 """Denials run a helper at most once in this time, because all layers of a pull fail together."""
-_READ_S = 2.0
-"""The file is waited for so long. It may be in a home directory on NFS."""
 _HUB_SERVER = "https://index.docker.io/v1/"
 """The name that credential helpers know Docker Hub by, from the days of the v1 protocol."""
 _HELPER = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9._-]*)?\Z")
@@ -217,13 +215,6 @@ def _helper_name(name: object) -> str:
     return name
 
 
-def _read_if_changed(path: Path, known: object) -> tuple[object, str | None]:
-    """The file's version, and its text unless that version is ``known``; blocks."""
-    version = file_version(path)
-    is_known = version is not None and version == known
-    return version, None if is_known else path.read_text("utf-8")
-
-
 class DockerCredentials:
     """Finds a registry's login in the ``config.json`` at ``path``.
 
@@ -240,8 +231,7 @@ class DockerCredentials:
         self._version: object = None
         self._config = DockerConfig()
         self._is_missing = False
-        self._reading: asyncio.Future[tuple[object, str | None]] | None = None
-        self._reading_since = 0.0
+        self._read = FileAccess(self._read_if_changed)
         self._helper_results = ExpiringDict[str, RegistryLogin | Unavailable | None](
             _MAX_HELPER_RESULTS, HELPER_TTL_S, clock=clock
         )
@@ -287,14 +277,13 @@ class DockerCredentials:
         if (path := self._path) is None:
             return self._config
         try:
-            version, text = await self._read(path)
+            version, text = await self._read.run()
             if text is None or (version is not None and version == self._version):
                 return self._config
             self._config = parse_docker_config(text)
-        except (TimeoutError, Overloaded):
+        except (TimeoutError, Overloaded) as error:
             if self._version is None:
-                why = "its file system does not answer"
-                raise Unavailable(f"cannot read credentials {path}: {why}") from None
+                raise Unavailable(f"cannot read credentials {path}: {error}") from None
             return self._config
         except FileNotFoundError:
             if not self._is_missing:
@@ -318,15 +307,12 @@ class DockerCredentials:
         self._helper_results.clear()
         return self._config
 
-    async def _read(self, path: Path) -> tuple[object, str | None]:
-        """`_read_if_changed` in one thread at a time. Raises `TimeoutError` while that hangs."""
-        if self._reading is None or self._reading.done():
-            self._reading = start_thread(_read_if_changed, path, self._version)
-            self._reading_since = clock.now()
-        reading = self._reading
-        async with clock.timeout(max(0.0, self._reading_since + _READ_S - clock.now())):
-            await asyncio.wait([reading])
-        return reading.result()
+    def _read_if_changed(self) -> tuple[object, str | None]:
+        """The file's version, and its text unless that version is known; blocks."""
+        version = file_version(self._path)
+        if self._path is None or (version is not None and version == self._version):
+            return version, None
+        return version, self._path.read_text("utf-8")
 
     async def _run(self, helper: str, registry: str) -> RegistryLogin | None:
         program = f"docker-credential-{helper}"

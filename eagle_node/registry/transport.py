@@ -5,7 +5,6 @@ Library errors become `Unavailable`. TLS verification is never off.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import os
@@ -15,7 +14,6 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Ma
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from itertools import chain, product
-from pathlib import Path
 from typing import Any, Self
 
 import aiohappyeyeballs
@@ -41,12 +39,9 @@ from eagle_node.common.dial import (
     NamedBy,
     RefusedAddress,
     Resolver,
-    client_tls_context,
     dns_timeout_text,
-    load_client_certificate,
 )
 from eagle_node.common.errors import EagleError, NoResponse, Overloaded, Unavailable
-from eagle_node.common.files import file_version
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import (
     Address,
@@ -63,7 +58,6 @@ from eagle_node.common.net import (
 from eagle_node.common.tasks import RateLimit, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.config.config import Config
-from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.connections import (
     CLOSED_EARLY,
     CLOSED_IN_BODY,
@@ -77,6 +71,7 @@ from eagle_node.registry.connections import (
 from eagle_node.registry.endpoints import Endpoints, OutboundProxy, RegistryEndpoint, same_origin
 from eagle_node.registry.names import READ_METHODS, authority_of
 from eagle_node.registry.redirects import next_url
+from eagle_node.registry.tls import TlsContexts
 
 log = logging.getLogger(__name__)
 USER_AGENT = f"eagle-node/{__version__}"
@@ -345,10 +340,7 @@ class Transport:
         self._metrics = metrics
         self.download = download
         self._targets = targets
-        self._tls: dict[tuple[Path | None, ...], tuple[object, ssl.SSLContext]] = {}
-        """The versions of its files and the TLS context, by these files."""
-        system = ssl.get_default_verify_paths()
-        self._system_cas = [Path(each) for each in (system.cafile, system.capath) if each]
+        self._tls = TlsContexts()
         self._sessions: dict[tuple[NamedBy, bool], aiohttp.ClientSession] = {}
         """By `NamedBy`, because a reused connection is not checked again; and by ``may_reuse``."""
         # DNS times out before the connection attempt, so that the error names the cause.
@@ -480,7 +472,9 @@ class Transport:
             self._targets.check_named(target, named_by)
             name = f"{name} through proxy {proxy}"
             named_by = NamedBy.THIS_HOST
-        context = await self._tls_context(request) if url.scheme == "https" else None
+        context = None
+        if url.scheme == "https":
+            context = await self._tls.get(request.endpoint.config, own=request.is_at_registry)
         self._metrics.registry_requests.labels(request.method).inc()
         attributes: dict[str, str | int] = {
             "http.request.method": request.method,
@@ -560,42 +554,6 @@ class Transport:
             headers.popall("tracestate", None)
             headers.update(trace)
         return headers
-
-    async def _tls_context(self, request: RegistryRequest) -> ssl.SSLContext:
-        """The `tls_context`, cached until one of its files changes. Open connections stay."""
-        endpoint = request.endpoint
-        config = request.endpoint.config
-        own = request.is_at_registry
-        client_files = (config.client_cert_file, config.client_key_file) if own else ()
-        files = (config.ca_file, *client_files)
-        versions = tuple(map(file_version, (*files, *self._system_cas)))
-        known = self._tls.get(files)
-        if known is None or known[0] != versions:
-            try:
-                known = versions, await asyncio.to_thread(tls_context, config, own=own)
-            except OSError as error:
-                names = ", ".join(str(file) for file in files if file is not None)
-                raise Unavailable(
-                    f"cannot use the TLS files of registry {endpoint.name} ({names}): "
-                    f"{error.strerror or error}"
-                ) from error
-            self._tls[files] = known
-        return known[1]
-
-
-def tls_context(registry: RegistryConfig, *, own: bool) -> ssl.SSLContext:
-    """The TLS context for a request of ``registry``. Raises `OSError` for bad files.
-
-    The registry's ``own`` host is verified with ``ca_file`` and gets the client certificate. A
-    redirect target gets no client certificate, and the system's CAs are trusted too, because
-    registries with private CAs redirect to public storage.
-    """
-    context = client_tls_context(registry.ca_file if own else None)
-    if own and registry.client_cert_file is not None:
-        load_client_certificate(context, registry.client_cert_file, registry.client_key_file)
-    if not own and registry.ca_file is not None:
-        context.load_verify_locations(cafile=registry.ca_file)
-    return context
 
 
 class _AiohttpResolver(AbstractResolver):

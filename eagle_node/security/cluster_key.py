@@ -15,11 +15,13 @@ import secrets
 import stat
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from eagle_node.common import ticks
-from eagle_node.common.errors import UsageError
+from eagle_node.common.errors import Overloaded, UsageError
 from eagle_node.common.files import file_version, write_atomically
+from eagle_node.common.threads import FileAccess
 
 log = logging.getLogger(__name__)
 KEY_BYTES = 32
@@ -181,13 +183,15 @@ def _parsed(line: str, *, where: str) -> bytes:
 class ClusterKeyFile:
     """The keys in a file. Run `watch` as a task to reload them. Raises `UsageError`.
 
-    If the file is malformed or missing, the last valid keys stay in use and an error is logged.
+    If the file is malformed, missing or hangs, the last valid keys stay in use and an error is
+    logged.
     """
 
     def __init__(self, path: Path, *, reload_s: float = 3.0) -> None:
         self._path = path
         self._reload_s = reload_s
         self._lock = asyncio.Lock()
+        self._version = FileAccess(partial(file_version, path))
         self.error = ""
         """Why the file cannot be read now; empty if it can."""
         self.keys = load_key_file(path)
@@ -199,7 +203,13 @@ class ClusterKeyFile:
         loaded = None
         while True:
             await ticks.sleep(self._reload_s)
-            version = file_version(self._path)
+            try:
+                version = await self._version.run()
+            except Overloaded:
+                continue
+            except TimeoutError as error:
+                self._note_error(f"cannot read the cluster key file {self._path}: {error}")
+                continue
             if version is None or version != loaded or self.error:
                 loaded = version
                 await self.reload()
@@ -210,9 +220,7 @@ class ClusterKeyFile:
             try:
                 keys = await asyncio.to_thread(load_key_file, self._path)
             except UsageError as error:
-                if not self.error:
-                    log.error("cluster key file not reloaded: %s", error)
-                self.error = str(error)
+                self._note_error(str(error))
                 return
             if self.error:
                 self.error = ""
@@ -224,6 +232,11 @@ class ClusterKeyFile:
         async with self._lock:
             await asyncio.to_thread(replace_key_file, self._path, keys)
             self._use(keys)
+
+    def _note_error(self, error: str) -> None:
+        if not self.error:
+            log.error("cluster key file not reloaded: %s", error)
+        self.error = error
 
     def _use(self, keys: KeyRing) -> None:
         if keys == self.keys:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from collections.abc import AsyncIterator, Callable
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,9 +22,10 @@ from eagle_node.storage.obstore import open_file
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
-from tests.support import MIB, http
+from tests.support import MIB, http, write
+from tests.support.certificates import issue
 from tests.support.images import files_image, random_image
-from tests.support.node import UNMEASURED, problems
+from tests.support.node import UNMEASURED, cluster_key, eagle_node, problems
 from tests.support.origin import NAME, Behaviour, Origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
@@ -264,3 +266,36 @@ async def test_a_tracker_plans_while_its_disk_stalls(ext4: Path) -> None:
                 assert 2 in peers_of(await client.plan(request(3)))[0]
                 assert await http.answers(f"{server.api_url}/readyz")
             await until(lambda: client.holders(blob("held"), node(2)))
+
+
+@contextlib.contextmanager
+def hanging(directory: Path) -> Iterator[None]:
+    """Cover ``directory`` with a FUSE mount that nobody serves. It hangs as NFS does."""
+    try:
+        with open("/dev/fuse", "r+b", buffering=0) as device:
+            options = f"fd={device.fileno()},rootmode=40000,user_id=0,group_id=0"
+            mount = ["mount", "--internal-only", "-t", "fuse", "-o", options, "x", str(directory)]
+            subprocess.run(mount, pass_fds=[device.fileno()], check=True)
+            yield
+    finally:
+        subprocess.run(["umount", "--lazy", directory], check=True)
+
+
+async def test_a_node_serves_and_stops_while_its_key_and_a_ca_file_hang(tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    image = random_image(tmp_path / "image", [MIB])
+    async with site(tmp_path, image=image, tls=issue(tmp_path / "tls")) as here:
+        assert here.registry.tls is not None
+        ca_file = write(shared / "ca.pem", here.registry.tls.authority.read_text())
+        table = f'[[registry]]\nname = "{NAME}"\nurl = "{here.registry.url}"\nca-file = "{ca_file}"'
+        config = write(tmp_path / "node.toml", table)
+        flags = (f"--config={config}", *cluster_key(shared / "cluster.key"))
+        async with eagle_node(tmp_path / "a", *flags) as node:
+            await pull_blob(node, image.config.digest)
+            with hanging(shared):
+                await pull_image(node, image)
+                await node.until_status(lambda now: "file system does not answer" in str(now))
+            await node.until_status(lambda now: "file system does not answer" not in str(now))
+            with hanging(shared):
+                await node.until_status(lambda now: "file system does not answer" in str(now))
+                assert await node.terminate() == 0

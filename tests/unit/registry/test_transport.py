@@ -15,7 +15,8 @@ from yarl import URL
 from eagle_node.common.errors import Unavailable
 from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.redirects import next_url
-from eagle_node.registry.transport import end_to_end, tls_context, translated
+from eagle_node.registry.tls import tls_context
+from eagle_node.registry.transport import end_to_end, translated
 
 REGISTRY = URL("https://r.test/v2/a/blobs/x")
 SIGNED = "https://s3.test/b?X-Sig=a%2Fb%3D&e=%7e&t=2024+01"
