@@ -79,7 +79,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         names = []
         if not any(_has_url(each, mirror.url) for each in theirs.values()):
             notes.append(_no_fallback_note(source, runtime))
-    if (other := _other_config(files, runtime)) is not None:
+    other = _other_config(files, runtime)
+    if other is not None and other not in mirrored(files, mirror.url, runtime).values():
         notes.append(
             f"{runtime} reads {other}, and not {path}; move its settings there, remove "
             "private-registry from the runtime's options, and run this again"
@@ -195,9 +196,9 @@ def config_files(files: HostFiles, runtime: Runtime) -> list[str]:
 def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
     """The configuration file of each registry that is pulled from ``url``.
 
-    That is ``registries.yaml``, or else a ``hosts.toml`` of the runtime's containerd.
+    That is ``registries.yaml`` or its replacement, or else a ``hosts.toml`` of its containerd.
     """
-    path = config(runtime)
+    path = _other_config(files, runtime) or config(runtime)
     names = [name for name, text in _mirrors(files.read(path)).items() if _has_url(text, url)]
     configured = {ALL_OTHERS if name == _ALL else name: path for name in names}
     return containerd.mirrored_below(files, url, certs(runtime)) | configured

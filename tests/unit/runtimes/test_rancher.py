@@ -277,3 +277,14 @@ def test_the_registries_with_a_login_are_found() -> None:
 def test_another_file_of_registries_is_named(contents: dict[str, str], is_named: bool) -> None:
     notes = plan_for(Runtime.K3S, contents).notes
     assert [each.partition(",")[0] for each in notes] == ["k3s reads /etc/other.yaml"] * is_named
+
+
+@pytest.mark.parametrize("has_node", [True, False])
+def test_only_the_file_that_the_runtime_reads_counts_as_mirrored(has_node: bool) -> None:
+    other = "/etc/other.yaml"
+    contents = {OPTIONS: f"private-registry: {other}\n", CONFIG: after({})}
+    if has_node:
+        contents[other] = after({})
+    found = rancher.mirrored(MemoryFiles(contents), DEFAULT_PROXY, Runtime.K3S)
+    assert set(found.values()) == ({other} if has_node else set())
+    assert bool(plan_for(Runtime.K3S, contents).notes) is not has_node
