@@ -99,7 +99,8 @@ class ApiClient:
     ) -> None:
         self._socket = socket
         self._why_read_only = why_read_only
-        self.url = url.rstrip("/")
+        self._own_url = url.rstrip("/")
+        self.url = self._own_url
         self.read_only = read_only
         self._timeout_s = timeout_s
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
@@ -107,7 +108,7 @@ class ApiClient:
     def of_node(self, node: str) -> ApiClient:
         """A client for another node (name, address or id), through this node and its session."""
         other = copy(self)
-        other.url = f"{self.url}/v1/nodes/{quote(printable(node), safe='')}"
+        other.url = f"{self._own_url}/v1/nodes/{quote(printable(node), safe='')}"
         return other
 
     async def __aenter__(self) -> Self:
@@ -257,9 +258,9 @@ class ApiClient:
     async def _everywhere(
         self, ask: Callable[[ApiClient], Awaitable[D]]
     ) -> tuple[Mapping[str, D], Mapping[str, str]]:
-        """Ask all live nodes. Returns answers and errors by node name; 404 is ignored."""
+        """Ask all nodes but dead ones. Returns answers and errors by node name; 404 is ignored."""
         known = (await self.members()).members
-        members = [each for each in known if each.state == "alive"]
+        members = [each for each in known if each.state in ("alive", "suspect")]
         names = labels(members)
         answers: dict[str, D] = {}
         failed = {each.id: _CANNOT_BE_ASKED for each in non_members(await self.cluster(), known)}

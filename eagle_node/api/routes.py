@@ -26,7 +26,9 @@ _Sort = Literal["recency", "-recency", "size", "-size", "image", "-image", "dige
 class BlobQuery(Struct, frozen=True, kw_only=True):
     """Filter, order and page of ``/v1/blobs``."""
 
-    q: Annotated[str, about("Substring of digest or image name; ignores case.")] = ""
+    q: Annotated[
+        str, about("An image's full name, or a substring of digest or image name in any case.")
+    ] = ""
     sort: Annotated[_Sort, about("Sort key; a leading minus reverses the order.")] = "recency"
     limit: Annotated[int, Meta(ge=1, le=MAX_BLOBS, description="Blobs on the page.")] = MAX_BLOBS
     offset: Annotated[int, Meta(ge=0, le=1 << 31, description="Matching blobs to skip.")] = 0

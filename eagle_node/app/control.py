@@ -205,7 +205,9 @@ class NodeControl:
         sizes = {digest: each.size for digest, each in external if digest not in cached} | cached
         sizes |= {digest: file.size for digest, file in incomplete.items()}
         found = list(sizes)
-        if text := query.q.lower():
+        if (image := images.by_name.get(query.q)) is not None:  # app:1 is also part of app:10
+            found = [x for x in found if x in image.sizes]
+        elif text := query.q.lower():
             found = [x for x in found if text in "\n".join((x, *images.names(x))).lower()]
         order = query.sort.removeprefix("-")
         if order != "recency":

@@ -7,6 +7,7 @@ import asyncio
 import gc
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -18,7 +19,7 @@ import msgspec
 from eagle_node.api.client import ApiClient
 from eagle_node.api.schema import ClusterSummary, Readiness, Status
 from eagle_node.cli.node_api import api_client
-from eagle_node.cli.output import new_console, own_command, print_json
+from eagle_node.cli.output import Exit, new_console, own_command, print_json
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import is_loopback, listen_tcp, parse_address, parse_ip
 from eagle_node.config.load import parse_value
@@ -118,15 +119,15 @@ async def watch(
                 lost_since = lost_since or time.strftime("%H:%M:%S")
 
 
-def dashboard(arguments: argparse.Namespace) -> None:
+def dashboard(arguments: argparse.Namespace) -> Exit | None:
     """Show the node at ``--api`` until the user quits."""
     read_only = bool(arguments.web if arguments.read_only is None else arguments.read_only)
     client = api_client(arguments, read_only=read_only)
     show = _in_terminal if arguments.web is None else _in_browser
-    asyncio.run(show(arguments, client))
+    return asyncio.run(show(arguments, client))
 
 
-async def _in_terminal(arguments: argparse.Namespace, api: ApiClient) -> None:
+async def _in_terminal(arguments: argparse.Namespace, api: ApiClient) -> Exit:
     if not sys.stdout.isatty() and _DRIVER_VARIABLE not in os.environ:
         raise UsageError("tui needs a terminal; eagle-node status prints one screen")
     from eagle_tui.app import Dashboard
@@ -134,8 +135,11 @@ async def _in_terminal(arguments: argparse.Namespace, api: ApiClient) -> None:
 
     theme = _theme(arguments)
     gc.freeze()  # else a full garbage collection holds up a key for 100 ms, now and then
+    app = Dashboard(api, PAGES, theme=theme)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, app.exit)  # restores the terminal
     async with api:
-        await Dashboard(api, PAGES, theme=theme).run_async()
+        await app.run_async()
+    return Exit.FAILURE if app.return_code else Exit.OK
 
 
 async def _in_browser(arguments: argparse.Namespace, api: ApiClient) -> None:

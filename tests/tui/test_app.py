@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 import pytest
@@ -295,6 +296,28 @@ async def test_themes_are_toggled_and_chosen() -> None:
             await ui.shows("● connected")
         await ui.press("ctrl+p", *"nord")
         await ui.shows("Theme: nord")
+
+
+async def test_a_node_that_answers_late_does_not_get_what_was_confirmed_for_another() -> None:
+    may_answer = asyncio.Event()
+
+    class Slow(FakeNode):
+        async def status(self) -> Status:
+            await may_answer.wait()
+            return await super().status()
+
+    async with Slow(at=0) as other, dashboard("3") as ui:
+        ui.node.others[node_id(0)] = other.url
+        ui.table.go_to(node_id(0))
+        await ui.press("enter")
+        (opening,) = (each for each in ui.app.workers if each.name.startswith("open "))
+        await ui.open("4")
+        await ui.press("e")
+        may_answer.set()
+        await opening.wait()
+        await ui.press("y")
+        await ui.until(lambda: ui.node.changes or other.changes)
+        assert not other.changes
 
 
 async def test_a_read_only_dashboard_changes_nothing() -> None:

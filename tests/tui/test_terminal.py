@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import signal
 import sys
 from pathlib import Path
 
@@ -50,6 +52,20 @@ async def test_a_real_node_is_watched_in_a_real_terminal(tmp_path: Path) -> None
         await screen.shows("not reachable since")
         await screen.type("C-c")
         await screen.shows("[0]")
+
+
+async def test_sigterm_restores_the_terminal(tmp_path: Path) -> None:
+    pid_file = tmp_path / "pid"
+    with_pid = ("sh", "-c", f'echo $$ > {pid_file}; exec "$@"', "sh")
+    async with (
+        FakeNode() as node,
+        terminal(tmp_path, [*with_pid, *PROGRAM, "tui", "--api", node.url]) as screen,
+    ):
+        await screen.shows("connected")
+        os.kill(int(pid_file.read_text()), signal.SIGTERM)
+        await screen.shows("[0]")
+        modes = await screen.tmux("display", "-p", "#{alternate_on} #{mouse_any_flag}")
+        assert modes.split() == ["0", "0"]
 
 
 @pytest.mark.parametrize(

@@ -349,13 +349,19 @@ class Dashboard(App[None]):
             self._shown_at = self._clock()
 
     async def open_node(self, node_id: str) -> None:
-        """Show a node of the cluster. Raises `EagleError` if it cannot be reached."""
+        """Show a node of the cluster, unless the user has gone on before it answers.
+
+        Raises `EagleError` if it cannot be reached.
+        """
         node = self.first
         first = node
+        page = self.page
         if node_id != first.id:
             via = first.name_of(first.id)
             node = NodeState(first.api.of_node(node_id), self.wanted, self._clock, via)
             await node.fetch_status()
+            if self.page is not page or self.screen.is_modal:
+                return  # what the user confirms there is meant for the node that is shown
         if node is not self.node:
             self._watch_node(node)
         await self.action_page("node")

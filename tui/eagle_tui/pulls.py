@@ -31,7 +31,8 @@ def explanation(pull: PullExplanation, cells: int) -> list[Line]:
         figures = fit(line(first), 10, right=True) + fit(Style.MUTED(second), 13, right=True)
         return line(fit(label, label_cells - 1), " ", fit(middle, strip), figures)
 
-    lines = [Style.STRONG(each) for each in wrap(text.with_short_names(pull.conclusion), cells)]
+    conclusion = wrap(text.with_short_names(pull.conclusion), max(20, cells))
+    lines = [Style.STRONG(each) for each in conclusion]
     lines += [join(text.served_legend(pull.served_from), gap="   "), ()]
     axis = spread(Style.MUTED("0 s"), Style.MUTED(f"{pull.seconds:.1f} s"), strip)
     lines.append(row(Style.MUTED("waited for"), axis))

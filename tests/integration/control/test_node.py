@@ -11,7 +11,7 @@ import pytest
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import Event
 from tests.support import MIB
-from tests.support.images import many_layers_image
+from tests.support.images import many_layers_image, push, random_image
 from tests.support.node import eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed
@@ -78,6 +78,19 @@ async def test_blobs_can_be_found_pinned_evicted_and_verified(tmp_path: Path) ->
         totals = (await api.status()).totals
         assert totals
         assert totals.served_from.total >= 2 * image.size
+
+
+async def test_an_images_full_name_finds_no_blob_of_a_longer_tag(tmp_path: Path) -> None:
+    images = {tag: random_image(tmp_path / tag, [4096], seed=tag) for tag in ("1", "10")}
+    async with site(tmp_path) as here:
+        node = await here.node("a")
+        api = await here.enter(ApiClient(node.api_url))
+        for tag, image in images.items():
+            await push(image, here.registry, REPOSITORY, tag)
+            await pull_image(node, image, tag=tag)
+        found = await api.blobs(text=f"{NAME}/{REPOSITORY}:1")
+        assert {each.digest for each in found.blobs} == {each.digest for each in images["1"].blobs}
+        assert (await api.blobs(text=f"{REPOSITORY}:1")).total == 4
 
 
 async def test_both_ends_list_a_running_transfer(tmp_path: Path) -> None:

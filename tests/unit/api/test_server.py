@@ -75,6 +75,19 @@ async def test_a_question_to_all_nodes_names_those_that_only_the_tracker_lists()
     assert missing.startswith(f"{'f' * 32}: only nodes with elected roles")
 
 
+@pytest.mark.parametrize(("state", "is_named"), [("suspect", True), ("dead", False)])
+async def test_a_question_to_all_nodes_names_a_suspect_one(state: str, is_named: bool) -> None:
+    async with FakeNode(members=2, transfers=0, at=0) as node, ApiClient(node.url) as client:
+        silent = node.members[1] = replace(node.members[1], state=state)
+        node.others[silent.id] = ApiError("it does not answer", status=502)
+        _, missing = await client.images_everywhere()
+    assert (silent.name in missing) is is_named
+
+
+def test_a_client_for_another_node_reaches_a_third_one_through_the_first() -> None:
+    assert ApiClient("http://a").of_node("b").of_node("c").url == "http://a/v1/nodes/c"
+
+
 @pytest.mark.parametrize(
     ("method", "path", "status", "title"),
     [("GET", "/v1/nothing", 404, "Not Found"), ("POST", "/v1/status", 405, "Method Not Allowed")],

@@ -198,7 +198,7 @@ class SettingsPage(TablePage[Setting]):
         note = "This changes this node until it restarts."
         if row.scope == "cluster":
             note = "This changes all nodes of the cluster, permanently."
-        field = (row.help, row.value, "empty: the default")
+        field = (row.help, row.value, "empty: the default" if row.default else "")
         dialog = InputDialog(f"Change {row.key}", field, note=note, yes="Change")
         self.ask(dialog, f"change {row.key}", lambda answers: self._change(row.key, answers[0]))
 
