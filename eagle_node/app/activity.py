@@ -47,7 +47,7 @@ PEER_TTL_S = 2.5
 _FAILURE_TTL_S = 600.0
 """How long a failed or unshared pull is reported: twice the kubelet's longest backoff."""
 _REFERRERS = ":sha256-"
-"""Marks signature tags, which often do not exist (OCI distribution-spec, referrers tag schema)."""
+"""Marks signature tags, which a registry may refuse (OCI distribution-spec, referrers tags)."""
 _MAX_FAILED_PULLS = 5
 
 

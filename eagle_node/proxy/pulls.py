@@ -25,7 +25,7 @@ from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest
 from eagle_node.registry.images import ManifestContent
-from eagle_node.registry.names import BlobRef, ImageReference, Repository
+from eagle_node.registry.names import REFERRERS_TAG, BlobRef, ImageReference, Repository
 
 log = logging.getLogger(__name__)
 
@@ -263,7 +263,7 @@ class Pulls:
         try:
             yield progress
         except EagleError as error:
-            if not _is_challenge(error, request):
+            if not (_is_challenge(error, request) or _is_unsigned(error, reference)):
                 progress.error = str(error)
             raise
         except (ConnectionError, TimeoutError, asyncio.CancelledError):
@@ -341,6 +341,12 @@ def _is_challenge(error: EagleError, request: web.BaseRequest) -> bool:
     is_anonymous = hdrs.AUTHORIZATION not in request.headers
     is_of_registry = request.path.startswith("/v2/")
     return isinstance(error, Denied) and error.status == 401 and is_anonymous and is_of_registry
+
+
+def _is_unsigned(error: EagleError, reference: str) -> bool:
+    """Whether a client has looked for an image's signatures or referrers, and there are none."""
+    is_absent = isinstance(error, Denied) and error.status == 404
+    return is_absent and REFERRERS_TAG.fullmatch(reference) is not None
 
 
 def _client(request: web.BaseRequest) -> tuple[str, str]:

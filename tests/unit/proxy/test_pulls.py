@@ -108,6 +108,16 @@ async def test_a_failed_pull_is_reported_with_its_reason(caplog: pytest.LogCaptu
     assert await until(lambda: caplog.messages) == [f"pull failed: {IMAGE} for 127.0.0.1: down"]
 
 
+@pytest.mark.parametrize(("status", "is_failure"), [(404, False), (429, True)])
+async def test_an_image_without_signatures_is_no_failure(status: int, is_failure: bool) -> None:
+    pulls, reported = new_pulls()
+    signature = ImageReference(IMAGE.repository, Tag(f"sha256-{'a' * 64}.sig"))
+    with suppress(Denied), pulls.manifest(REQUEST, signature):
+        raise Denied("no", status=status, code="")
+    await until(lambda: pulls.is_idle)
+    assert bool(reported) is is_failure
+
+
 @pytest.mark.parametrize(
     ("headers", "status", "is_failure"),
     [
