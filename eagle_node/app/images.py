@@ -57,6 +57,7 @@ _COUNT_TTL_FACTOR = 100.0
 """
 _COUNT_TIMEOUT_S = 1.0
 """Time for tracker queries per listing. The next listing counts the remaining images."""
+_IS_REPLICA = "this node holds its layers for an import; see eagle-node images --imported"
 
 
 class KnownImage(Struct, frozen=True, kw_only=True):
@@ -453,12 +454,16 @@ class CachedImages(Struct, frozen=True):
             why = f"{needed[own[0]]} has the same layers and is pinned"
             raise ApiError(f"{why}; unpin it first", status=409)
         await self.cache.space.pin(*free, pinned=False)
+        if all(map(self.cache.space.is_pinned, free)):
+            return f"unpinned, but it stays: {_IS_REPLICA}"
         return "may be evicted"
 
     async def _evict(self, image: KnownImage, own: list[Digest]) -> str:
         """Drop its blobs, but not those that another image of the cache needs."""
         if self._is_pinned(image):
-            raise ApiError(f"{image.name} is pinned; unpin it first", status=409)
+            if any(map(self.cache.space.has_pin, own)):
+                raise ApiError(f"{image.name} is pinned; unpin it first", status=409)
+            raise ApiError(f"{image.name} stays: {_IS_REPLICA}", status=409)
         others = [each for each in self._present() if each is not image]
         needed = {digest for each in others for digest in each.sizes}
         free = [each for each in own if each not in needed and not self.cache.space.is_pinned(each)]

@@ -42,6 +42,8 @@ MIRROR_ADDRESS = Address("127.0.0.1", 32)
 IANA has not assigned the port. It is below 53, 80 and 443, to which hosts with rootless containers
 lower ``ip_unprivileged_port_start``.
 """
+_MAX_BYTES = 1 << 60
+"""Sizes and rates must fit into the 64 bits of SQLite, the kernel and the wire."""
 _MIN_BARE_BYTES = 100_000
 """Who writes a smaller cache or rate without a unit has forgotten the unit."""
 _MIN_CACHE_BYTES = 1_000_000
@@ -325,6 +327,8 @@ def _parse_amount(text: str, *, minimum: int = 1, unit: str = "GB") -> int:
         raise ValueError(f"{number} what? Write a unit, like {number}{unit}")
     if size < minimum:
         raise ValueError(f"{number} is too little; write at least {format_exact_size(minimum)}")
+    if size > _MAX_BYTES:
+        raise ValueError(f"{number} is too much; write at most {format_exact_size(_MAX_BYTES)}")
     return size
 
 

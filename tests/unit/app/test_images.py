@@ -173,6 +173,16 @@ async def test_an_image_with_two_tags_can_be_unpinned(node: CachedImages) -> Non
     assert list((await pins(node)).values()) == [False, False]
 
 
+async def test_an_image_that_an_import_holds_names_that_and_not_a_pin(node: CachedImages) -> None:
+    node.images.record_manifest(NGINX, "1.27", MANIFEST, manifest(BASE))
+    await store(node, CONFIG, BASE)
+    node.cache.space.set_replicas(node.cache.blobs())
+    await node.act("nginx:1.27", "pin")
+    assert "it stays: this node holds" in (await node.act("nginx:1.27", "unpin")).text
+    with pytest.raises(ApiError, match="holds its layers for an import"):
+        await node.act("nginx:1.27", "evict")
+
+
 async def test_a_tag_with_a_new_digest_replaces_its_image(node: CachedImages) -> None:
     """Platforms of one index add up."""
     node.images.record_manifest(APP, "main", digest_of(b"old"), manifest(BASE, TOP))

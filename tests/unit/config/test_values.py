@@ -97,6 +97,7 @@ def test_durations_have_units(text: str, seconds: float) -> None:
         (values.DISK_SIZE, "2", "2 what?"),
         (values.RATE, "1000", "like 1000MB"),
         (values.RATE, "10B", "too little"),
+        (values.RATE, "9" * 23 + "G", "too much"),
         (values.SECONDS, "1 hour", "like 30s, 5m"),
         (values.SECONDS, "99999d", "to ten years"),
         (values.count(minimum=1), "99999999", "too many"),
