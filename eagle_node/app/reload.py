@@ -15,8 +15,9 @@ from dataclasses import replace
 from eagle_node.api.server import read_token
 from eagle_node.app.identity import stored_node_id
 from eagle_node.app.parts import Parts
-from eagle_node.common.errors import Finding, NoSpace, UsageError, warning
+from eagle_node.common.errors import Finding, NoSpace, Overloaded, UsageError, warning
 from eagle_node.common.tasks import monotonic
+from eagle_node.common.threads import start_thread
 from eagle_node.config.config import OPTIONS, Config
 from eagle_node.config.shared import SHARED_OPTIONS, read_settings
 from eagle_node.config.values import Role
@@ -101,16 +102,16 @@ class Reloader:
             await parts.key_file.reload()
         self._is_removed = await asyncio.to_thread(is_removed, parts.config)
         try:
-            config = await asyncio.to_thread(self._load)
+            config = await start_thread(self._load)
             if config.data_dir != parts.config.data_dir:
                 # The new directory lacks the cluster's settings, so all waits for the restart.
                 config = replace(self.loaded, data_dir=config.data_dir)
             check_usable(config)
             changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
             token_file = parts.config.api_token_file
-            token = await asyncio.to_thread(read_token, token_file) if token_file else None
+            token = await start_thread(read_token, token_file) if token_file else None
             self._apply(config, changed)
-        except (UsageError, NoSpace) as error:
+        except (UsageError, NoSpace, Overloaded) as error:
             self._error = f"configuration not reloaded: {error}"
             log.error("%s; the node continues as before", self._error)
             return self._error

@@ -2,10 +2,10 @@
 
 There are two ways into a thread, and both are bounded:
 
-- `asyncio.to_thread` is for short work of the node itself, such as reading a key file. It has a
-  few threads (`started_executor`), so work may queue, but it is never refused.
-- `start_thread` is for work that waits for a disk, a socket or DNS. It never queues behind work
-  that hangs, and is refused beyond `MAX_THREADS`.
+- `asyncio.to_thread` is for short work of the node itself, such as reading its data directory. It
+  has a few threads (`started_executor`), so work may queue, but it is never refused.
+- `start_thread` is for work that waits for a disk, a socket, DNS or a file that the user has named.
+  It never queues behind work that hangs, and is refused beyond `MAX_THREADS`.
 
 A database keeps threads of its own, to which its connections belong. A `TlsServer` has its own too.
 """

@@ -26,6 +26,7 @@ from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.threads import start_thread
 from eagle_node.common.values import NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.hub.models import HubClient, Models, Selected, SelectedFile
@@ -430,7 +431,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         if options.credentials != NODE_CREDENTIALS or not paths or is_model(job.image):
             return options
         registry = job.image.partition("/")[0]
-        credentials = await asyncio.to_thread(credentials_in, paths, registry)
+        credentials = await start_thread(credentials_in, paths, registry)
         return replace(options, credentials=credentials)
 
     async def _prepare(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:

@@ -21,6 +21,7 @@ from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, UsageError
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.values import KeepEntry
@@ -161,7 +162,7 @@ class Keeper:
         if (path := self._config.labels_file) is None:
             return
         try:
-            labels = await asyncio.to_thread(_read_labels, path)
+            labels = await start_thread(_read_labels, path)
         except Unavailable as error:
             self._labels_error = str(error)
             return
@@ -228,7 +229,7 @@ class Keeper:
 
     async def _resolve_model(self, item: _Item) -> _Resolved:
         model = parse_model(item.name)
-        credentials = await asyncio.to_thread(_read_token, item.entry.token_file)
+        credentials = await start_thread(_read_token, item.entry.token_file)
         client = HubClient(credentials, NamedBy.THIS_HOST)
         files = await self._models.select(model, item.entry.include, client, item.files)
         blobs = {
@@ -244,7 +245,7 @@ class Keeper:
         image = parse_image(item.name, default_registry=self._config.default_registry)
         self._endpoints.require_served(image.repository)
         paths = (*item.entry.docker_config, *self._config.preheat_docker_config)
-        credentials = await asyncio.to_thread(credentials_in, paths, image.registry)
+        credentials = await start_thread(credentials_in, paths, image.registry)
         resolved = await resolve_as_runtime(self._manifests, image, credentials)
         blobs = resolved.blobs
         if not blobs:

@@ -21,7 +21,7 @@ from pathlib import Path
 from eagle_node.common import ticks
 from eagle_node.common.errors import Overloaded, UsageError
 from eagle_node.common.files import file_version, write_atomically
-from eagle_node.common.threads import FileAccess
+from eagle_node.common.threads import FileAccess, start_thread
 
 log = logging.getLogger(__name__)
 KEY_BYTES = 32
@@ -218,8 +218,8 @@ class ClusterKeyFile:
         """Read the file now."""
         async with self._lock:
             try:
-                keys = await asyncio.to_thread(load_key_file, self._path)
-            except UsageError as error:
+                keys = await start_thread(load_key_file, self._path)
+            except (UsageError, Overloaded) as error:
                 self._note_error(str(error))
                 return
             if self.error:

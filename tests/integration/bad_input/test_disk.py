@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import signal
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
@@ -281,6 +282,15 @@ def hanging(directory: Path) -> Iterator[None]:
         subprocess.run(["umount", "--lazy", directory], check=True)
 
 
+def hanging_threads(pid: int) -> int:
+    """The threads that wait for a file system: state D of proc_pid_status(5)."""
+    count = 0
+    for status in Path(f"/proc/{pid}/task").glob("*/status"):
+        with contextlib.suppress(OSError):  # the thread has ended
+            count += "State:\tD" in status.read_text()
+    return count
+
+
 async def test_a_node_serves_and_stops_while_its_key_and_a_ca_file_hang(tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     image = random_image(tmp_path / "image", [MIB])
@@ -299,3 +309,20 @@ async def test_a_node_serves_and_stops_while_its_key_and_a_ca_file_hang(tmp_path
             with hanging(shared):
                 await node.until_status(lambda now: "file system does not answer" in str(now))
                 assert await node.terminate() == 0
+
+
+@pytest.mark.parametrize("option", ["labels-file", "preheat-docker-config"])
+async def test_a_node_stops_while_a_reload_and_a_file_for_kept_images_hang(
+    tmp_path: Path, option: str
+) -> None:
+    shared = tmp_path / "shared"
+    files = (
+        f"--config={write(shared / 'node.toml', '')}",
+        f"--{option}={write(shared / 'x', '{}')}",
+    )
+    kept = ("--keep=closed.test/a:1", "--registry=closed.test=https://127.0.0.1:1")
+    async with eagle_node(tmp_path / "a", *files, *kept) as node:
+        with hanging(shared):
+            node.process.signal(signal.SIGHUP)
+            await until(lambda: hanging_threads(node.process.pid) >= 2)
+            assert await node.terminate() == 0
