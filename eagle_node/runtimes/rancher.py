@@ -80,7 +80,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         if not any(_has_url(each, mirror.url) for each in theirs.values()):
             notes.append(_no_fallback_note(source, runtime))
     other = _other_config(files, runtime)
-    if other is not None and other not in mirrored(files, mirror.url, runtime).values():
+    if other is not None and not _has_mirrors(files.read(other), names, mirror.url):
         notes.append(
             f"{runtime} reads {other}, and not {path}; move its settings there, remove "
             "private-registry from the runtime's options, and run this again"
@@ -215,6 +215,13 @@ def _without_earlier_node(upstream: RuntimeRegistry, theirs: bytes) -> RuntimeRe
         return is_local and mirror.name.encode() not in theirs
 
     return replace(upstream, mirrors=[each for each in upstream.mirrors if not is_left_over(each)])
+
+
+def _has_mirrors(content: bytes | None, names: list[str], url: str) -> bool:
+    """Whether there are ``names``, and this file of registries sends each of them to ``url``."""
+    mirrors = _mirrors(content)
+    entries = [mirrors.get(name, mirrors.get(_ALL, "")) for name in names]
+    return bool(entries) and all(_has_url(each, url) for each in entries)
 
 
 def _has_url(text: str, url: str) -> bool:

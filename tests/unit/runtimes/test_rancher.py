@@ -288,3 +288,15 @@ def test_only_the_file_that_the_runtime_reads_counts_as_mirrored(has_node: bool)
     found = rancher.mirrored(MemoryFiles(contents), DEFAULT_PROXY, Runtime.K3S)
     assert set(found.values()) == ({other} if has_node else set())
     assert bool(plan_for(Runtime.K3S, contents).notes) is not has_node
+
+
+@pytest.mark.parametrize(
+    ("has", "wanted", "is_named"),
+    [(["docker.io"], "ghcr.io", True), (["ghcr.io"], "ghcr.io", False), ([], "ghcr.io", False)],
+)
+def test_another_file_is_named_if_it_lacks_a_registry(
+    has: list[str], wanted: str, is_named: bool
+) -> None:
+    other = "/etc/other.yaml"
+    contents = {OPTIONS: f"private-registry: {other}\n", other: after({}, *has)}
+    assert bool(plan_for(Runtime.K3S, contents, wanted).notes) is is_named
