@@ -43,7 +43,7 @@ from eagle_node.registry.images import (
     resolve_as_runtime,
 )
 from eagle_node.registry.manifests import ManifestCache
-from eagle_node.registry.names import BadName, BlobRef, Repository
+from eagle_node.registry.names import BadName, BlobRef, ImageReference, Repository
 
 log = logging.getLogger(__name__)
 _TICK_S = 2.0
@@ -84,6 +84,9 @@ class _Resolved(Struct, frozen=True):
 
     blobs: Mapping[BlobRef, BlobDescriptor]
     credentials: Credentials
+    image: ImageReference | None = None
+    manifests: Sequence[Digest] = ()
+    """Those of the ``image`` that may have signatures."""
 
 
 class Keeper:
@@ -187,6 +190,7 @@ class Keeper:
         try:
             resolved = await resolve(item)
             await self._download(item, resolved)
+            await self._cache_signatures(item, resolved)
         except EagleError as error:
             text = str(error)[:_MAX_ERROR]
             if text != item.error:
@@ -227,6 +231,14 @@ class Keeper:
                 await self._manager.fetch(blob, resolved.credentials)
         log.info("keep %s: it is in the cache", item.name)
 
+    async def _cache_signatures(self, item: _Item, resolved: _Resolved) -> None:
+        if resolved.image is None:
+            return
+        found = await cache_signatures(
+            self._manifests, self._manager, resolved.image, resolved.manifests, resolved.credentials
+        )
+        item.signatures = found or item.signatures  # a failure must not free those that are here
+
     async def _resolve_model(self, item: _Item) -> _Resolved:
         model = parse_model(item.name)
         credentials = await start_thread(_read_token, item.entry.token_file)
@@ -252,11 +264,8 @@ class Keeper:
             raise Unavailable("its manifest names no blobs")
         content = ManifestContent(blobs=blobs)
         self._on_image(image.repository, image.reference, resolved.digest, content)
-        item.signatures = await cache_signatures(
-            self._manifests, self._manager, image.repository, resolved.manifests, credentials
-        )
         named = {BlobRef(image.repository, blob.digest): blob for blob in blobs}
-        return _Resolved(named, credentials)
+        return _Resolved(named, credentials, image, resolved.manifests)
 
 
 def checked_name(entry: KeepEntry, config: Config) -> str:

@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, EagleError
+from eagle_node.common import clock
+from eagle_node.common.errors import Denied, EagleError, is_outage
 from eagle_node.common.values import Digest, digest_hex
 from eagle_node.download.manager import DownloadManager
-from eagle_node.registry.authorization import ManifestQuery
+from eagle_node.peer.health import MAX_SILENCE_S
+from eagle_node.registry.authorization import DENIAL_STATUSES, ManifestQuery
 from eagle_node.registry.credentials import Credentials
-from eagle_node.registry.images import manifest_content
+from eagle_node.registry.images import manifest_content, resolve_as_runtime
 from eagle_node.registry.manifests import ManifestCache
-from eagle_node.registry.names import BlobRef, Repository, Tag
+from eagle_node.registry.names import BlobRef, ImageReference, Repository, Tag
 from eagle_node.registry.responses import MANIFESTS
 
 log = logging.getLogger(__name__)
@@ -29,25 +32,31 @@ _MAX_BYTES = 4 << 20
 async def cache_signatures(
     manifests: ManifestCache,
     manager: DownloadManager,
-    repository: Repository,
+    image: ImageReference,
     subjects: Iterable[Digest],
     credentials: Credentials,
 ) -> list[Digest]:
     """Prepare the signatures of the manifests ``subjects`` for an outage, or that there are none.
 
     Returns the signatures' blobs. It raises nothing, because most clients need no signature.
+    The caller renews the permissions for the image's blobs afterwards.
     """
     blobs: list[BlobRef] = []
     if not manifests.authorizations.max_stale_s:
         return []
     try:
-        for subject in subjects:
-            blobs += await _signature_blobs(manifests, repository, subject, credentials)
-        for blob in blobs:
-            await manager.fetch(blob, credentials)
-    except EagleError as error:
-        log.info("%s: its signatures may be missing in an outage: %s", repository, error)
-    await manifests.authorizations.renew(blobs, credentials)
+        async with clock.timeout(MAX_SILENCE_S):
+            for subject in subjects:
+                blobs += await _signature_blobs(manifests, image.repository, subject, credentials)
+            for blob in blobs:
+                await manager.fetch(blob, credentials)
+            await manifests.authorizations.renew(blobs, credentials)
+    except (EagleError, TimeoutError) as error:
+        why = str(error) or f"they have not arrived within {MAX_SILENCE_S:g} s"
+        log.info("%s: its signatures may be missing in an outage: %s", image, why)
+        if isinstance(error, Denied) and error.status in DENIAL_STATUSES:
+            with suppress(EagleError):  # the denial has revoked the image's permissions too
+                await resolve_as_runtime(manifests, image, credentials, no_cache=True)
     return [blob.digest for blob in blobs]
 
 
@@ -59,8 +68,9 @@ async def _signature_blobs(
     head = ManifestQuery(repository, tag, "HEAD", MANIFESTS, credentials)
     try:
         await manifests.get(head)
-    except Denied as error:
-        if error.status == 404:
+    except EagleError as error:
+        is_absent = isinstance(error, Denied) and error.status == 404
+        if is_absent or (is_outage(error) and await manifests.was_absent(head)):
             return []
         raise
     manifest = await manifests.get(replace(head, method="GET"))

@@ -294,9 +294,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         found = await resolve_as_runtime(self.manifests, image, credentials)
         if found.digest != task.manifest:  # the seeder's answer may predate a push
             found = await resolve_as_runtime(self.manifests, image, credentials, no_cache=True)
-        await cache_signatures(
-            self.manifests, self.manager, image.repository, found.manifests, credentials
-        )
+        await cache_signatures(self.manifests, self.manager, image, found.manifests, credentials)
 
     async def _resolve_model(
         self, task: PreheatTask, credentials: Credentials, resolved: set[str]

@@ -1,0 +1,106 @@
+"""Signatures are cached with an image, and trouble with them does not harm the image."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from eagle_node.common.values import digest_of
+from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
+from tests.integration.content.documents import (
+    OCI_CONFIG,
+    SIGNATURE,
+    Document,
+    artifact,
+    entry,
+    image,
+    index,
+)
+from tests.support import MIB, http
+from tests.support.node import EAGLE_NODE, Node
+from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
+from tests.support.process import run
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url
+from tests.support.site import Site, scripted_site
+from tests.support.waiting import until
+
+APP = f"{NAME}/{REPOSITORY}:1"
+IMAGE = image("signed")
+INDEX = index(OCI_INDEX, entry(IMAGE, "amd64"), entry(IMAGE, "arm64"))
+PAYLOAD = b'{"critical": {}}'
+ATTACHMENT = artifact(SIGNATURE, OCI_CONFIG, (SIGNATURE, PAYLOAD))
+LAYER = digest_of(IMAGE.blobs[1])
+
+
+def signature_tag(subject: Document) -> str:
+    return f"{digest_of(subject.body).replace(':', '-')}.sig"
+
+
+@pytest.fixture
+async def here(tmp_path: Path) -> AsyncIterator[Site[Origin]]:
+    """The registry has an index without a signature, whose manifest has one."""
+    async with scripted_site(tmp_path) as made:
+        for tag, document in {"1": INDEX, "2": IMAGE, signature_tag(IMAGE): ATTACHMENT}.items():
+            digest = digest_of(document.body)
+            for blob in document.blobs:
+                made.registry.add(blob)
+            for name in (tag, digest):
+                made.registry.add_manifest(name, document.body)
+                made.registry.always(name, Behaviour(headers={"Docker-Content-Digest": digest}))
+        yield made
+
+
+async def until_kept(node: Node) -> None:
+    await node.until_status(lambda now: [each["state"] for each in now["kept"]] == ["kept"])
+
+
+async def begin_outage(registry: Origin, node: Node) -> None:
+    """The node starts again, and so forgets the answers that are still fresh."""
+    for name in {each.path.rpartition("/")[2] for each in registry.requests}:
+        registry.always(name, Behaviour(status=503))
+    await node.restart()
+
+
+@pytest.mark.parametrize("way", ["preheat", "keep"])
+@pytest.mark.parametrize(
+    ("refused", "status"),
+    [(signature_tag(IMAGE), 401), (digest_of(PAYLOAD), 403)],
+    ids=["manifest", "blob"],
+)
+async def test_an_image_with_a_refused_signature_pulls_in_an_outage(
+    here: Site[Origin], way: str, refused: str, status: int
+) -> None:
+    here.registry.always(refused, Behaviour(status=status))
+    if way == "keep":
+        node = await here.node("a", f"--keep={APP}")
+        await until_kept(node)
+    else:
+        node = await here.node("a")
+        await run([*EAGLE_NODE, "preheat", APP, "--api", node.api_url])
+    await begin_outage(here.registry, node)
+    for reference in ("1", digest_of(IMAGE.body)):
+        url = manifest_url(node, reference)
+        assert (await http.get(url, headers={"Accept": ", ".join(MANIFESTS)})).status == 200
+    await http.download(blob_url(node, LAYER), digest=LAYER)
+
+
+async def test_a_kept_image_does_not_wait_for_its_signature(here: Site[Origin]) -> None:
+    here.registry.always(digest_of(PAYLOAD), Behaviour(stall=0))
+    await here.node("a", f"--keep={APP}")
+    await until(lambda: here.registry.gets(digest_of(PAYLOAD)))
+    assert here.registry.sent(LAYER) == len(IMAGE.blobs[1])
+
+
+async def test_a_kept_signature_outlasts_other_pulls_in_an_outage(here: Site[Origin]) -> None:
+    async with scripted_origin() as other:
+        flags = (f"--keep={APP}", "--cache-size=20MB", f"--registry=other.test={other.url}")
+        node = await here.node("a", *flags)
+        await until_kept(node)
+        await begin_outage(here.registry, node)
+        await until_kept(node)
+        for seed in range(8):
+            digest = other.add_random(4 * MIB, seed=seed)
+            await http.download(blob_url(node, digest, ns="other.test"), digest=digest)
+        await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
