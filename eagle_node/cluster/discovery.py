@@ -43,6 +43,8 @@ _MAX_INTERVAL_S = 60.0
 MDNS_SERVICE = "_eagle-node._udp.local."
 _MDNS_TTL_S = 120
 """The TTL of all records (RFC 6762 section 10). A killed node is forgotten after it."""
+_BROWSE_S = 15.0
+"""A browser of zeroconf 0.154 asks within this time, and later only for the nodes that it knows."""
 _REQUEST_MS = 3000
 """Timeout of the query for the records of an announced node."""
 _MAX_QUERIES = 64
@@ -206,7 +208,7 @@ class Mdns:
 
     async def __aenter__(self) -> Self:
         from zeroconf import NonUniqueNameException
-        from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
+        from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
         host = self._own.address.host
         info = AsyncServiceInfo(
@@ -223,7 +225,7 @@ class Mdns:
             self._zeroconf = AsyncZeroconf(interfaces=[host])
         except (OSError, RuntimeError) as error:
             raise Unavailable(f"no multicast DNS on the interface of {host}: {error}") from error
-        self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, MDNS_SERVICE, [self._changed])
+        self._browse()
         try:
             await self._zeroconf.async_register_service(info)
         except NonUniqueNameException:
@@ -242,6 +244,17 @@ class Mdns:
         await self._tasks.cancel()
         await self._browser.async_cancel()
         await self._zeroconf.async_close()
+
+    async def query_if_alone(self) -> None:
+        """Ask again unless a node is known: the link may have been blocked so far."""
+        if not self._nodes:
+            await self._browser.async_cancel()
+            self._browse()
+
+    def _browse(self) -> None:
+        from zeroconf.asyncio import AsyncServiceBrowser
+
+        self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, MDNS_SERVICE, [self._changed])
 
     def _changed(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
@@ -371,9 +384,13 @@ class Discovery:
         """Run multicast DNS, and retry while the interface is missing."""
         while True:
             try:
-                async with Mdns(self._own, lambda found: self._set(target, found)):
+                async with Mdns(self._own, lambda found: self._set(target, found)) as mdns:
                     self._record(target, "")
-                    await asyncio.Event().wait()
+                    pause_s = _BROWSE_S
+                    while True:
+                        await asyncio.sleep(pause_s)
+                        await mdns.query_if_alone()
+                        pause_s = min(2 * pause_s, _MAX_INTERVAL_S)
             except Unavailable as error:
                 self._record(target, str(error))
             await asyncio.sleep(self._min_interval_s)

@@ -61,3 +61,19 @@ async def test_concurrent_mdns_queries_are_limited() -> None:
             for data in packet.packets():
                 sender.sendto(data, ("224.0.0.251", 5353))
         assert await until(queries) <= 64
+
+
+async def test_a_node_whose_link_comes_up_late_finds_the_others(tmp_path: Path) -> None:
+    """A switch may block a port for 30 s. zeroconf's last query of its own comes after 14 s."""
+    async with network(["a", "b"]) as net, AsyncExitStack() as stack:
+        await net.cut("b")
+        nodes = []
+        for host in net.hosts:
+            argv = [*MDNS_NODE, host.name * 32, "ours", host.address]
+            process = running(argv, log=tmp_path / host.name, namespace=host.namespace)
+            nodes.append(await stack.enter_async_context(process))
+        for node in nodes:
+            await until_known(node)
+        await asyncio.sleep(15)
+        await net.heal("b")
+        await until_known(nodes[1], net["a"])
