@@ -9,8 +9,9 @@ import asyncio
 import socket
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from ipaddress import IPv4Address, IPv6Address
+from itertools import islice
 
 from msgspec import Struct
 
@@ -20,6 +21,8 @@ from eagle_node.config.values import VipAddress
 _PROBES = 3
 _PROBE_INTERVAL_S = 0.1
 """A host on a LAN answers within milliseconds. RFC 5227 waits seconds, too long for a failover."""
+_MAX_FRAMES = 1000
+"""Read at one time, so that a broadcast storm does not hold the event loop."""
 _ETHERTYPE_ARP = b"\x08\x06"
 _ETHERTYPE_IPV6 = b"\x86\xdd"
 _ARP = struct.Struct("!HHBBH6s4s6s4s")
@@ -35,6 +38,7 @@ _HOP_LIMIT = 255
 """This hop limit proves that no router has forwarded the packet (RFC 4861 section 7.1)."""
 _SOLICITATION = 135
 _ADVERTISEMENT = 136
+_SOLICITED = 0x40000000
 _OVERRIDE = 0x20000000
 """Neighbours replace the link-layer address that they have cached (RFC 4861 section 4.4)."""
 _TARGET_LINK_LAYER_ADDRESS = 2
@@ -56,6 +60,8 @@ class AddressClaim(Struct, frozen=True, kw_only=True):
 
     ip: IPv4Address | IPv6Address
     mac: bytes
+    is_announcement: bool = True
+    """If not, it may come from a proxy, or from another interface of the holder."""
 
 
 def announcements(mac: bytes, ip: IPv4Address | IPv6Address) -> tuple[bytes, ...]:
@@ -87,21 +93,25 @@ def parse_arp(frame: bytes) -> AddressClaim | None:
     body = frame[14 : 14 + _ARP.size]
     if len(body) < _ARP.size or frame[12:14] != _ETHERTYPE_ARP:
         return None
-    *kind, operation, mac, sender, _, _ = _ARP.unpack(body)
+    *kind, operation, mac, sender, _, target = _ARP.unpack(body)
     ip = IPv4Address(sender)
     if tuple(kind) != _ARP_ETHERNET_IPV4 or operation not in (_ARP_REQUEST, _ARP_REPLY):
         return None
-    return None if ip == _NO_IPV4 else AddressClaim(ip=ip, mac=mac)
+    if ip == _NO_IPV4:
+        return None
+    return AddressClaim(ip=ip, mac=mac, is_announcement=sender == target)
 
 
 def parse_advertisement(message: bytes, hop_limit: int) -> AddressClaim | None:
     """The claim in an ICMPv6 message; None if it is not a valid advertisement."""
     if len(message) < 24 or message[0] != _ADVERTISEMENT or message[1] or hop_limit != _HOP_LIMIT:
         return None
+    ip = IPv6Address(message[8:24])
+    is_announcement = not int.from_bytes(message[4:8]) & _SOLICITED
     options = message[24:]
     while len(options) >= 8 and options[1]:
         if options[0] == _TARGET_LINK_LAYER_ADDRESS:
-            return AddressClaim(ip=IPv6Address(message[8:24]), mac=options[2:8])
+            return AddressClaim(ip=ip, mac=options[2:8], is_announcement=is_announcement)
         options = options[8 * options[1] :]
     return None
 
@@ -161,6 +171,31 @@ async def find_holder(interface: str, ip: IPv4Address | IPv6Address) -> bytes | 
     except OSError as error:
         raise Unavailable(f"cannot probe {ip} on {interface}: {error.strerror}") from error
     return None
+
+
+class ConflictDetector:
+    """Hears other hosts that announce ``ip`` (RFC 5227 section 2.4). Raises `OSError`."""
+
+    def __init__(self, interface: str, ip: IPv4Address | IPv6Address) -> None:
+        self._ip = ip
+        with ExitStack() as stack:
+            self._sender, _ = stack.enter_context(_sender(interface))
+            self._listener = stack.enter_context(_listener(interface, ip))
+            self.close = stack.pop_all().close
+
+    @property
+    def own_mac(self) -> bytes:
+        """The current MAC of the interface; empty if that is gone."""
+        return bytes(self._sender.getsockname()[4])
+
+    def other_macs(self) -> set[bytes]:
+        """Those that have announced the address since the last call."""
+        found = set()
+        with suppress(OSError):  # the interface has been down
+            for claim in islice(_received_claims(self._listener), _MAX_FRAMES):
+                if claim is not None and claim.is_announcement and claim.ip == self._ip:
+                    found.add(claim.mac)
+        return found - {self.own_mac} if found else found
 
 
 def _received_claims(listener: socket.socket) -> Iterator[AddressClaim | None]:

@@ -266,7 +266,8 @@ class Cluster:
             await self._saved.load(self._host)
         async with AsyncExitStack() as stack:
             if config.vip is not None:
-                self._vip = await stack.enter_async_context(VirtualIp(config.vip))
+                vip = VirtualIp(config.vip, on_change=self._update_join_addresses)
+                self._vip = await stack.enter_async_context(vip)
             membership = Membership(
                 node_id=self._node_id,
                 host=self._host,
@@ -295,9 +296,12 @@ class Cluster:
 
     async def _join(self) -> None:
         """Dial the saved members, and every address that discovery finds."""
-        self._membership.join(self._join_addresses())
+        self._update_join_addresses()
         async for _ in self._discovery.changes():
-            self._membership.join(self._join_addresses())
+            self._update_join_addresses()
+
+    def _update_join_addresses(self) -> None:
+        self._membership.join(self._join_addresses())
 
     def _join_addresses(self) -> frozenset[Address]:
         return self._discovery.addresses() | self._saved.addresses
@@ -574,7 +578,7 @@ class Cluster:
         known = [*self.members().values(), *self.departed().values()]
         self._saved.update(self._membership.own, known)
         if self._saved.addresses != before:
-            self._membership.join(self._join_addresses())
+            self._update_join_addresses()
 
     def _update_roles(self) -> None:
         """Compute the role holders from the members and the leases."""

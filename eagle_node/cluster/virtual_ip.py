@@ -3,6 +3,9 @@
 The kernel prevents two holders. The address has a lifetime that ends before the lease, and each
 renewal extends it. If the process is killed, paused or stuck, the kernel removes the address.
 
+Nodes that have not met each hold a lease of their own. Of those that announce the address, the one
+with the lowest MAC keeps it. The others then find that node there, and their clusters merge.
+
 A later process recognises the address: IPv4 by its label, IPv6 by NODAD with a finite lifetime,
 which neither autoconfiguration nor DHCPv6 sets. The address is deprecated from the start, so no
 outgoing connection uses it as its source.
@@ -16,7 +19,7 @@ import itertools
 import logging
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from typing import Any, Self
@@ -112,8 +115,10 @@ class VirtualIp:
     resumes. And the clock of a suspended virtual machine does not advance.
     """
 
-    def __init__(self, vip: VipAddress) -> None:
+    def __init__(self, vip: VipAddress, on_change: Callable[[], None] = lambda: None) -> None:
         self._vip = vip
+        self._on_change = on_change
+        """Called when this host has taken or released the address."""
         self._lock = asyncio.Lock()
         self._tasks = TaskSet()
         self._valid_until = 0.0
@@ -122,6 +127,7 @@ class VirtualIp:
         """When the lifetime in the kernel ends; 0 if the address is certainly not there."""
         self._is_taken = False
         self._announcing: asyncio.Task[None] | None = None
+        self._conflicts: arp.ConflictDetector | None = None
         self._error = ""
         """Why this node has the lease, but not the address."""
 
@@ -198,6 +204,7 @@ class VirtualIp:
             if uptime() >= self._valid_until:
                 await self._withdraw()  # another host may have taken the address meanwhile
             self._valid_until = max(self._valid_until, lease.until)
+            await self._resolve_conflict()
             if not self._is_taken:
                 await self._take(lease.epoch)
             elif uptime() >= self._kernel_until:
@@ -222,6 +229,18 @@ class VirtualIp:
             await self._withdraw()
             await self._tasks.cancel()
 
+    async def _resolve_conflict(self) -> None:
+        """Release the address if a lower MAC has announced it. Defend it against a higher one."""
+        if self._conflicts is None or not (others := self._conflicts.other_macs()):
+            return
+        if min(others) > self._conflicts.own_mac:
+            self._start_announcing()
+            return
+        log.warning(
+            "%s has the virtual IP %s too, and keeps it", min(others).hex(":"), self._vip.ip
+        )
+        await self._withdraw()
+
     async def _take(self, epoch: int) -> None:
         """Raise `Unavailable` if another host still has the address after `CONFLICT_GRACE_S`."""
         ip = self._vip.ip
@@ -238,6 +257,7 @@ class VirtualIp:
         log.info("took virtual IP %s on %s (epoch %d)", ip, name, epoch)
         self._tasks.spawn(self._expire(), name=f"end of the lease of {ip}", essential=True)
         self._start_announcing()
+        self._on_change()
 
     async def _put(self) -> None:
         """Add the address or renew its lifetime: whole seconds, never beyond the lease."""
@@ -265,10 +285,18 @@ class VirtualIp:
             raise Unavailable(f"the lease of {vip.ip} ended while it was added; removed again")
 
     def _start_announcing(self) -> None:
-        if self._announcing is not None:
-            self._announcing.cancel()
+        self._stop_announcing()
+        with suppress(OSError):  # the announcements fail too, and say why
+            self._conflicts = arp.ConflictDetector(self._interface.name, self._vip.ip)
         name = f"announcements of {self._vip.ip}"
         self._announcing = self._tasks.spawn(self._announce(), name=name)
+
+    def _stop_announcing(self) -> None:
+        if self._announcing is not None:
+            self._announcing.cancel()
+        if self._conflicts is not None:
+            self._conflicts.close()
+            self._conflicts = None
 
     async def _announce(self) -> None:
         """Announce the address periodically while this node has it."""
@@ -301,11 +329,13 @@ class VirtualIp:
         """Take the address off the interface if it may be there."""
         was_taken = self._is_taken
         self._is_taken = False
+        self._stop_announcing()
         if self._kernel_until:
             await self._remove(self._interface.index, self._vip.length)
             self._kernel_until = 0.0
         if was_taken:
             log.info("released virtual IP %s from %s", self._vip.ip, self._interface.name)
+            self._on_change()
 
     async def _check_privileges(self) -> None:
         """The check uses an interface that does not exist. The kernel tests the privilege first."""

@@ -304,7 +304,8 @@ class SwimNode:
 
     def set_join_addresses(self, addresses: frozenset[Address], now: float) -> None:
         """Dial other addresses, from the next `tick` on. A new one resets the back-off."""
-        if addresses - self.join_addresses:
+        if added := addresses - self.join_addresses:
+            self._own_addresses -= added  # the virtual IP has moved away
             self._join_delay_s = self._timing.first_join_delay_s
         if addresses != self.join_addresses:
             self.join_addresses = addresses

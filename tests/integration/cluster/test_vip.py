@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import AsyncExitStack
 from pathlib import Path
+
+import pytest
 
 from tests.support.fleet import fleet, until_converged
 from tests.support.netns import Host, network
@@ -84,3 +88,23 @@ async def test_the_address_leaves_a_live_node_whose_link_for_it_is_down(tmp_path
                 await until(lambda: has(b, SECOND_VIP), timeout=60)
                 await until_value(lambda: a.ip("address"), lambda found: SECOND_VIP not in found)
                 assert "eth1 is down" in str((await first.status())["problems"])
+
+
+@pytest.mark.parametrize("vip", [f"{VIP}/16", "fd77::100/64"])
+async def test_nodes_that_each_took_the_address_meet_there(tmp_path: Path, vip: str) -> None:
+    """They know no other address. Nodes that start at the same moment fare alike."""
+    address = vip.partition("/")[0]
+    async with network(["a", "b"]) as net, AsyncExitStack() as stack:
+        await net.add_ipv6()
+        await net.cut("b")
+        flags = (f"--vip={vip}", f"--join={address}", DEFAULT_PORT, UNMEASURED)
+        starts = [eagle_node(tmp_path / each.name, *flags, on=each) for each in net.hosts]
+        nodes = await asyncio.gather(*map(stack.enter_async_context, starts))
+
+        async def holders() -> int:
+            return sum([await has(each, vip) for each in net.hosts])
+
+        await until_value(holders, lambda count: count == 2)
+        await net.heal("b")
+        await until_converged(*nodes)
+        await until_value(holders, lambda count: count == 1)

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from eagle_node.cluster import arp
 from eagle_node.cluster.virtual_ip import MAX_REMOVAL_DELAY_S
 from tests.support.http import entered
 from tests.support.netns import Host, network
@@ -155,6 +156,27 @@ async def test_an_address_in_use_is_not_taken(hosts: Hosts, vip: str) -> None:
     assert "choose an address that belongs to no host" in await refusal(other, vip)
     assert await has(other, vip)
     await other.ip(f"address del {vip} dev eth0")
+
+
+async def test_the_holder_defends_the_address_against_a_higher_mac_only(
+    hosts: Hosts, vip: str
+) -> None:
+    lower, host, higher = hosts
+    ip = ip_interface(vip).ip
+    async with holder(host, vip) as process:
+        await assert_reaches(lower, vip)
+        await asyncio.sleep(5.5)  # its first announcements are over
+        with entered(higher.namespace):
+            arp.announce("eth0", ip)
+        await asyncio.wait_for(until_neighbour(lower, vip, host), 10)
+        assert "released" not in process.log()
+        await lower.ip(f"address add {vip} dev eth0 nodad")
+        with entered(lower.namespace):
+            arp.announce("eth0", ip)
+        await process.until_logged(f"{lower.mac} has the virtual IP {ip} too")
+        await process.until_logged("released virtual IP")
+        assert not await has(host, vip)
+    await lower.ip(f"address del {vip} dev eth0")
 
 
 async def test_neighbours_follow_a_failover_without_asking(hosts: Hosts, vip: str) -> None:

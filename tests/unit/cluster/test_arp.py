@@ -77,6 +77,17 @@ def test_an_advertisement_claims_its_target_unless_it_is_routed(
     assert parse_advertisement(probe(mac, ip)[HEADERS:], 255) is None
 
 
+def test_an_answer_is_no_announcement() -> None:
+    """A router with proxy ARP gives one, and so does the holder's second interface on the link."""
+    _, reply = announcements(bytes(6), IPv4Address("192.0.2.1"))
+    answer = parse_arp(reply[:-4] + IPv4Address("192.0.2.2").packed)
+    (frame,) = announcements(bytes(6), IPv6Address("2001:db8::1"))
+    solicited = parse_advertisement(
+        frame[HEADERS : HEADERS + 4] + b"\x60" + frame[HEADERS + 5 :], 255
+    )
+    assert [each and each.is_announcement for each in (answer, solicited)] == [False, False]
+
+
 @given(st.binary(max_size=120), st.integers(HEADERS, 90), macs, ipv6s)
 def test_invalid_frames_raise_no_error(data: bytes, end: int, mac: bytes, ip: IPv6Address) -> None:
     parse_arp(data)
