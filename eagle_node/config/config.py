@@ -403,8 +403,8 @@ class Config:
     )
     transport: str = option(
         values.one_of("http", "bittorrent"),
-        "How whole layers move between nodes. With bittorrent, other BitTorrent clients can take "
-        "part, but a layer moves only when its seeder has all of it",
+        "How whole layers move between nodes. With bittorrent, a layer moves only when its seeder "
+        "has all of it; without a cluster key, other BitTorrent clients can take part",
         default="http",
     )
     parallel_segments: int = option(
