@@ -99,7 +99,9 @@ def parse_arp(frame: bytes) -> AddressClaim | None:
         return None
     if ip == _NO_IPV4:
         return None
-    return AddressClaim(ip=ip, mac=mac, is_announcement=sender == target)
+    # A proxy's reply to our own announcement also has the address as both sender and target.
+    is_announcement = operation == _ARP_REQUEST and sender == target
+    return AddressClaim(ip=ip, mac=mac, is_announcement=is_announcement)
 
 
 def parse_advertisement(message: bytes, hop_limit: int) -> AddressClaim | None:

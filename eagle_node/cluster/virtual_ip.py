@@ -126,6 +126,7 @@ class VirtualIp:
         self._kernel_until = 0.0
         """When the lifetime in the kernel ends; 0 if the address is certainly not there."""
         self._is_taken = False
+        self._expiring: asyncio.Task[None] | None = None
         self._announcing: asyncio.Task[None] | None = None
         self._conflicts: arp.ConflictDetector | None = None
         self._error = ""
@@ -180,7 +181,8 @@ class VirtualIp:
                     if not self._error:
                         log.error("cannot add the virtual IP: %s", error)
                     self._error = str(error)
-                    pause_s = _RETRY_S
+                    if lease.until - uptime() >= 1:  # else the next renewal is the remedy
+                        pause_s = _RETRY_S
                 else:
                     if self._error:
                         log.info("added the virtual IP after a retry")
@@ -255,7 +257,10 @@ class VirtualIp:
         await self._put()
         self._is_taken = True
         log.info("took virtual IP %s on %s (epoch %d)", ip, name, epoch)
-        self._tasks.spawn(self._expire(), name=f"end of the lease of {ip}", essential=True)
+        if self._expiring is not None:
+            self._expiring.cancel()  # the lease goes on while a conflict withdraws the address
+        task_name = f"end of the lease of {ip}"
+        self._expiring = self._tasks.spawn(self._expire(), name=task_name, essential=True)
         self._start_announcing()
         self._on_change()
 

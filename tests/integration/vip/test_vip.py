@@ -179,6 +179,28 @@ async def test_the_holder_defends_the_address_against_a_higher_mac_only(
     await lower.ip(f"address del {vip} dev eth0")
 
 
+async def test_the_holder_keeps_the_address_beside_a_router_with_proxy_arp(vip: str) -> None:
+    """A router of another subnet, with a lower MAC, answers no probe but each ARP announcement."""
+    async with network(["router", "host"]) as net:
+        router, host = net.hosts
+        await net.add_ipv6()
+        await router.ip(
+            "address flush dev eth0",
+            "link add uplink up type veth peer name beyond",
+            "link set beyond up",
+            "route add default dev uplink",
+        )
+        settings = (
+            "cd /proc/sys/net/ipv4 && echo 1 | tee ip_forward conf/eth0/proxy_arp"
+            " && echo 0 | tee conf/all/rp_filter conf/eth0/rp_filter neigh/eth0/proxy_delay"
+        )
+        await run(["sh", "-c", settings], namespace=router.namespace)
+        async with holder(host, vip) as process:
+            await asyncio.sleep(1.5)  # four announcements
+            assert "released" not in process.log()
+            assert await has(host, vip)
+
+
 async def test_neighbours_follow_a_failover_without_asking(hosts: Hosts, vip: str) -> None:
     first, second, third = hosts
     await third.ip("neigh flush dev eth0")
