@@ -64,7 +64,7 @@ class _Item(Struct):
     """It is true until the labels are known, so that no blob is evicted meanwhile."""
     former: Sequence[BlobDescriptor] = ()
     """The blobs that the name had before. They are kept until `blobs` are here."""
-    signatures: Sequence[Digest] = ()
+    signatures: frozenset[Digest] = frozenset()
     """The blobs of an image's signatures. They are kept too, but the image counts without them."""
     has_room: bool = True
     """Without room for all blobs none is protected, or they would leave none for pulls."""
@@ -216,8 +216,11 @@ class Keeper:
         await self._manifests.authorizations.renew(resolved.blobs, resolved.credentials)
 
     async def _download(self, item: _Item, resolved: _Resolved) -> None:
+        blobs = list(resolved.blobs.values())
+        if blobs != item.blobs:
+            item.signatures = frozenset()
         item.former = item.former or item.blobs
-        item.blobs = list(resolved.blobs.values())
+        item.blobs = blobs
         item.has_room = True
         self._protect()
         if self._is_here(item):
@@ -237,7 +240,7 @@ class Keeper:
         found = await cache_signatures(
             self._manifests, self._manager, resolved.image, resolved.manifests, resolved.credentials
         )
-        item.signatures = found or item.signatures  # a failure must not free those that are here
+        item.signatures |= frozenset(found)  # a failure must not free those that are here
 
     async def _resolve_model(self, item: _Item) -> _Resolved:
         model = parse_model(item.name)
