@@ -181,7 +181,8 @@ class VirtualIp:
                     if not self._error:
                         log.error("cannot add the virtual IP: %s", error)
                     self._error = str(error)
-                    if lease.until - uptime() >= 1:  # else the next renewal is the remedy
+                    # A lease with less than a second left is no fault: retry after its renewal.
+                    if lease.until - uptime() >= 1:
                         pause_s = _RETRY_S
                 else:
                     if self._error:
