@@ -161,6 +161,8 @@ def _details(status: Status) -> Iterator[_Row]:
     nodes = ["this node alone" if live == 1 else f"{live:,} nodes"]
     nodes += [f"{states[state]:,} {state}" for state in ("suspect", "dead") if states[state]]
     yield "cluster", f"{status.cluster.name}: {', '.join(nodes)}; {_leader(status)}"
+    if (vip := status.cluster.vip) is not None:
+        yield "vip", f"{vip.address} at {_label(status, vip.holder)}"
     members = [each for each in status.cluster.members if each.state in _STATES and each.version]
     versions = Counter(each.version for each in members)
     if len(versions) > 1:
@@ -174,15 +176,20 @@ def _details(status: Status) -> Iterator[_Row]:
 
 def _leader(status: Status) -> str:
     cluster = status.cluster
-    if cluster.leader == status.node.id:
-        return f"this node leads in term {cluster.term}"
     if cluster.leader is not None:
-        name = labels(cluster.members).get(cluster.leader) or _short(cluster.leader)
-        return f"{name} leads in term {cluster.term}"
+        return f"{_label(status, cluster.leader)} leads in term {cluster.term}"
     if not cluster.term and cluster.leases:
         return "roles are elected by etcd"
     has_elections = cluster.has_elections or cluster.term  # release 0.3.0 has only the term
     return "no leader at this moment" if has_elections else "roles are static"
+
+
+def _label(status: Status, node: str | None) -> str:
+    if node is None:
+        return "no node"
+    if node == status.node.id:
+        return "this node"
+    return labels(status.cluster.members).get(node) or _short(node)
 
 
 def _short(node: str) -> str:

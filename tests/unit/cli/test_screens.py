@@ -56,6 +56,18 @@ def test_the_screen_shows_readiness_savings_and_unhealthy_members_first(status: 
     assert [row.split()[2] for row in rows] == ["dead", "suspect"]
 
 
+def test_the_screen_names_the_holder_of_the_virtual_ip(status: Status) -> None:
+    other = next(each for each in status.cluster.members if each.id != status.node.id)
+    for holder, name in {
+        other.id: other.name,
+        status.node.id: "this node",
+        None: "no node",
+    }.items():
+        vip = schema.VipStatus(address="10.0.0.250/24", holder=holder)
+        assert f"10.0.0.250/24 at {name}" in printed(status, vip=vip)
+    assert "vip" not in printed(status, vip=None)
+
+
 @pytest.mark.parametrize(
     ("cache", "peers", "registry", "expected"),
     [
