@@ -245,9 +245,12 @@ class Mdns:
         await self._browser.async_cancel()
         await self._zeroconf.async_close()
 
-    async def query_if_alone(self) -> None:
-        """Ask again unless a node is known: the link may have been blocked so far."""
-        if not self._nodes:
+    async def query_for_group(self) -> None:
+        """Ask again, because a link may have been blocked so far.
+
+        Of the nodes that know each other, only the one with the lowest name asks.
+        """
+        if all(self._name < other for other in self._nodes):
             await self._browser.async_cancel()
             self._browse()
 
@@ -265,7 +268,10 @@ class Mdns:
             return
         if state_change is ServiceStateChange.Removed:
             self._set(name, frozenset())
-        elif len(self._tasks) < _MAX_QUERIES:
+            return
+        # A new browser reports all cached names as added.
+        is_known = state_change is ServiceStateChange.Added and name in self._nodes
+        if not is_known and len(self._tasks) < _MAX_QUERIES:
             self._tasks.spawn(self._ask(name), name=f"mDNS details of {name}")
 
     async def _ask(self, name: str) -> None:
@@ -389,7 +395,7 @@ class Discovery:
                     pause_s = _BROWSE_S
                     while True:
                         await asyncio.sleep(pause_s)
-                        await mdns.query_if_alone()
+                        await mdns.query_for_group()
                         pause_s = min(2 * pause_s, _MAX_INTERVAL_S)
             except Unavailable as error:
                 self._record(target, str(error))

@@ -6,7 +6,7 @@ import asyncio
 import signal
 import socket
 import sys
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 
 from zeroconf._dns import DNSPointer
@@ -22,6 +22,13 @@ from tests.support.waiting import until
 MDNS_NODE = (sys.executable, "-m", "tests.integration.discovery.mdns_node")
 
 
+def node(
+    host: Host, directory: Path, cluster: str = "ours"
+) -> AbstractAsyncContextManager[Process]:
+    argv = [*MDNS_NODE, host.name * 32, cluster, host.address]
+    return running(argv, log=directory / host.name, namespace=host.namespace)
+
+
 async def until_known(process: Process, *hosts: Host) -> None:
     """Wait until the node knows exactly ``hosts``."""
     line = " ".join(["knows:", *(f"{host.address}:14301" for host in hosts)])
@@ -34,8 +41,7 @@ async def test_nodes_of_a_cluster_find_each_other(tmp_path: Path) -> None:
         a, b, c, d = net.hosts
         nodes = {}
         for host in net.hosts:
-            argv = [*MDNS_NODE, host.name * 32, "theirs" if host is d else "ours", host.address]
-            process = running(argv, log=tmp_path / host.name, namespace=host.namespace)
+            process = node(host, tmp_path, "theirs" if host is d else "ours")
             nodes[host] = await stack.enter_async_context(process)
         for host, known in ((a, [b, c]), (b, [a, c]), (c, [a, b]), (d, [])):
             await until_known(nodes[host], *known)
@@ -67,13 +73,24 @@ async def test_a_node_whose_link_comes_up_late_finds_the_others(tmp_path: Path) 
     """A switch may block a port for 30 s. zeroconf's last query of its own comes after 14 s."""
     async with network(["a", "b"]) as net, AsyncExitStack() as stack:
         await net.cut("b")
-        nodes = []
-        for host in net.hosts:
-            argv = [*MDNS_NODE, host.name * 32, "ours", host.address]
-            process = running(argv, log=tmp_path / host.name, namespace=host.namespace)
-            nodes.append(await stack.enter_async_context(process))
-        for node in nodes:
-            await until_known(node)
+        nodes = [await stack.enter_async_context(node(host, tmp_path)) for host in net.hosts]
+        for each in nodes:
+            await until_known(each)
         await asyncio.sleep(15)
         await net.heal("b")
         await until_known(nodes[1], net["a"])
+
+
+async def test_two_groups_find_each_other_when_the_link_between_them_comes_up(
+    tmp_path: Path,
+) -> None:
+    """After a power cut, the switches of two racks may start before the one between them."""
+    async with network({"one": ["a", "b"], "two": ["c", "d"]}) as net, AsyncExitStack() as stack:
+        a, b, c, d = net.hosts
+        await net.cut("zone:two")
+        nodes = {host: await stack.enter_async_context(node(host, tmp_path)) for host in net.hosts}
+        for host, other in ((a, b), (b, a), (c, d), (d, c)):
+            await until_known(nodes[host], other)
+        await asyncio.sleep(15)
+        await net.heal("zone:two")
+        await until_known(nodes[a], b, c, d)
