@@ -59,6 +59,10 @@ _LAYER = "application/vnd.oci.image.layer.v1.tar"
 _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
 """``cosign save`` writes these annotations instead of tags."""
+_NO_IMAGE_NAME = re.compile(
+    r"sha256:.*|ocidir://.*|(?:app|runtime)/[\w-]+(?:\.[\w-]+){2,}/\w+/[\w.-]+"
+)
+"""Tools write these as names: containerd's CRI the id, regctl a path, flatpak its own ref."""
 _TOP_FILES = ("index.json", "manifest.json")
 """Each format of images has one of these."""
 _LFS_POINTER = b"version https://git-lfs.github.com/spec/"
@@ -323,9 +327,9 @@ def _image_files(archive: Archive, files: Mapping[str, ScannedFile]) -> Mapping[
 
 
 def _name_in(annotations: Mapping[str, str]) -> str:
-    """Empty if no client can pull by it: the id, from containerd's CRI, or a path, from regctl."""
+    """Empty if no client can pull by it."""
     name = annotations.get(FULL_NAME) or annotations.get(REF_NAME, "")
-    return "" if name.startswith(("sha256:", "ocidir://")) else name
+    return "" if _NO_IMAGE_NAME.fullmatch(name) else name
 
 
 def _normalized(name: str) -> str:

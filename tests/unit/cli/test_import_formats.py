@@ -169,9 +169,17 @@ async def test_the_id_of_an_image_is_no_name() -> None:
         await read(tar(layout(by_id)))
 
 
-async def test_the_path_of_a_layout_is_no_name() -> None:
-    """``regctl image export`` writes its source there."""
-    archive = tar(layout((manifest(), {FULL_NAME: "ocidir://images:1", REF_NAME: "1"})))
+@pytest.mark.parametrize(
+    "annotations",
+    [
+        {FULL_NAME: "ocidir://images:1", REF_NAME: "1"},
+        {REF_NAME: "app/org.example.hello/x86_64/master"},
+        {REF_NAME: "runtime/org.example.Platform.Locale/aarch64/24.08"},
+    ],
+)
+async def test_a_path_or_a_flatpak_ref_is_no_name(annotations: dict[str, str]) -> None:
+    """``regctl image export`` and ``flatpak build-bundle --oci`` write them."""
+    archive = tar(layout((manifest(), annotations)))
     assert list(await read(archive, NAME)) == [NAME]
     with pytest.raises(UsageError, match="has no name; add a name"):
         await read(archive)
