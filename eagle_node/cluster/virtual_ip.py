@@ -179,7 +179,7 @@ class VirtualIp:
                     await self.acquire(lease)
                 except Unavailable as error:
                     if not self._error:
-                        log.error("cannot add the virtual IP: %s", error)
+                        log.warning("cannot add the virtual IP: %s", error)
                     self._error = str(error)
                     # A lease with less than a second left is no fault: retry after its renewal.
                     if lease.until - uptime() >= 1:
@@ -200,8 +200,8 @@ class VirtualIp:
         """Hold the address until the lease ends. Call it at each renewal.
 
         The first call probes for 0.3 s whether the address is free. It raises `Unavailable` if
-        another MAC has it, if the kernel refuses, or if less than a second of the lease is left. An
-        address that is already assigned then keeps its lifetime.
+        another MAC has it, if the link is down, if the kernel refuses, or if less than a second of
+        the lease is left. An address that is already assigned then keeps its lifetime.
         """
         async with self._lock:
             if uptime() >= self._valid_until:
@@ -248,12 +248,14 @@ class VirtualIp:
         """Raise `Unavailable` if another host still has the address after `CONFLICT_GRACE_S`."""
         ip = self._vip.ip
         name = self._interface.name
+        if self.is_link_down:  # no holder would hear the probes
+            raise Unavailable(f"{name} is down")
         deadline = uptime() + CONFLICT_GRACE_S
         while uptime() < self._valid_until and (mac := await arp.find_holder(name, ip)):
             if uptime() >= deadline:
                 raise Unavailable(
-                    f"{mac.hex(':')} on {name} answers for {ip}: "
-                    "remove the address there, or choose another --vip"
+                    f"{mac.hex(':')} on {name} answers for {ip}; unless that is a node whose "
+                    "cluster will merge with this one, remove it there or choose another --vip"
                 )
         await self._put()
         self._is_taken = True

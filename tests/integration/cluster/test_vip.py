@@ -94,9 +94,9 @@ async def test_the_address_leaves_a_live_node_whose_link_for_it_is_down(tmp_path
 async def test_nodes_that_each_took_the_address_meet_there(tmp_path: Path, vip: str) -> None:
     """They know no other address. Nodes that start at the same moment fare alike."""
     address = vip.partition("/")[0]
-    async with network(["a", "b"]) as net, AsyncExitStack() as stack:
+    async with network({"near": ["a"], "far": ["b"]}) as net, AsyncExitStack() as stack:
         await net.add_ipv6()
-        await net.cut("b")
+        await net.cut("zone:far")
         flags = (f"--vip={vip}", f"--join={address}", DEFAULT_PORT, UNMEASURED)
         starts = [eagle_node(tmp_path / each.name, *flags, on=each) for each in net.hosts]
         nodes = await asyncio.gather(*map(stack.enter_async_context, starts))
@@ -105,6 +105,6 @@ async def test_nodes_that_each_took_the_address_meet_there(tmp_path: Path, vip: 
             return sum([await has(each, vip) for each in net.hosts])
 
         await until_value(holders, lambda count: count == 2)
-        await net.heal("b")
+        await net.heal("zone:far")
         await until_converged(*nodes)
         await until_value(holders, lambda count: count == 1)

@@ -176,7 +176,22 @@ async def test_the_holder_defends_the_address_against_a_higher_mac_only(
         await process.until_logged(f"{lower.mac} has the virtual IP {ip} too")
         await process.until_logged("released virtual IP")
         assert not await has(host, vip)
-    await lower.ip(f"address del {vip} dev eth0")
+        await lower.ip(f"address del {vip} dev eth0")
+        await until_value(lambda: has(host, vip), bool)
+
+
+async def test_a_host_without_carrier_leaves_the_address_to_its_holder(vip: str) -> None:
+    """Its probes reach nobody. With its lower MAC it would win the conflict on its return."""
+    async with network(["lower", "higher"]) as net:
+        lower, higher = net.hosts
+        await net.add_ipv6()
+        await net.cut("lower")
+        await until_value(lambda: lower.ip("link show eth0"), lambda link: "state DOWN" in link)
+        async with holder(higher, vip), holder(lower, vip, logs="eth0 is down") as process:
+            await net.heal("lower")
+            await process.until_logged(f"{higher.mac} on eth0 answers")
+            assert "took" not in process.log()
+            assert await has(higher, vip)
 
 
 async def test_the_holder_keeps_the_address_beside_a_router_with_proxy_arp(vip: str) -> None:
