@@ -115,6 +115,17 @@ async def test_an_image_leads_to_its_layers_and_back() -> None:
         assert len(ui.table.rows) == 40
 
 
+async def test_layers_do_not_pass_for_the_result_of_an_unanswered_search() -> None:
+    async with dashboard("4L") as ui:
+        ui.node.error = ApiError("it is stuck", status=503)
+        await ui.shows("not reachable")
+        await ui.press(*"/nginx")
+        await ui.shows("the node has yet to answer")
+        assert "with 'nginx'" not in ui.text
+        ui.node.error = None
+        await ui.shows("with 'nginx'")
+
+
 async def test_an_image_is_pinned_preheated_and_evicted() -> None:
     async with dashboard("4") as ui:
         await ui.press("p")

@@ -62,6 +62,8 @@ class NodeState:
         self.rollout: Rollout | None = None
         """One of them with its hosts."""
         self.blobs = schema.Blobs(blobs=())
+        self.blob_search = ""
+        """The search that has found ``blobs``."""
         self.images: tuple[schema.ImageStatus, ...] = ()
         self.jobs: dict[int, schema.PreheatJob] = {}
         self.settings: dict[str, schema.Setting] = {}
@@ -195,6 +197,7 @@ class NodeState:
                     search = wanted.blob_search
                     sort = wanted.blob_sort
                     self.blobs = await api.blobs(text=search, sort=sort, limit=500)
+                    self.blob_search = search
                 case "cluster":
                     self.summary = await api.cluster()
                     self.summaries = {each.id: each for each in self.summary.nodes}

@@ -63,9 +63,11 @@ class LayersPage(SearchPage[BlobStatus]):
             Column("pinned", 9, _pinned),
         ]
         page = self.node.blobs
-        search = f" with {self.search!r}" if self.search else ""
+        search = f" with {self.node.blob_search!r}" if self.node.blob_search else ""
         total = f"{text.count(page.total, 'layer')}{search}, {text.size(page.total_bytes)}"
-        if len(page.blobs) < page.total:
+        if self.node.blob_search != self.search:
+            total += ": the node has yet to answer the new search"
+        elif len(page.blobs) < page.total:
             total += f": first {len(page.blobs):,} shown, search for others"
         self.table.empty_text = "no layer found" if search else "the cache is empty"
         self.show_rows(columns, page.blobs, total)
@@ -124,7 +126,7 @@ class LayersPage(SearchPage[BlobStatus]):
         """The image that matches the search, and the number of others: ``app:1.2 +1``."""
         if not row.images:
             return Style.MUTED(DASH)
-        search = self.dashboard.wanted.blob_search
+        search = self.node.blob_search
         image = next((each for each in row.images if search in each), row.images[0])
         more = f" +{len(row.images) - 1}" if len(row.images) > 1 else ""
         return line(text.image_name(image, cells - len(more)), Style.MUTED(more))
