@@ -29,6 +29,7 @@ from eagle_node.download.download import Download
 from eagle_node.peer.traffic import PeerBytes
 from eagle_node.preheat.jobs import ENDED
 from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
+from eagle_node.registry.names import is_attachment
 from eagle_node.rollouts.progress import Subject
 from eagle_node.rollouts.service import RolloutService
 from eagle_node.rollouts.waits import Observer
@@ -46,8 +47,6 @@ PEER_TTL_S = 2.5
 """How long a peer is listed after its last byte."""
 _FAILURE_TTL_S = 600.0
 """How long a failed or unshared pull is reported: twice the kubelet's longest backoff."""
-_REFERRERS = ":sha256-"
-"""Marks signature tags, which a registry may refuse (OCI distribution-spec, referrers tags)."""
 _MAX_FAILED_PULLS = 5
 
 
@@ -365,7 +364,7 @@ class PullReports:
         self._events.publish(Event(kind=kind, subject=pull.image, text=text, pull=pull))
         if not pull.error:
             self.forget_failure(pull.image)
-        elif pull.error not in (CLIENT_GONE, NODE_STOPPED) and _REFERRERS not in pull.image:
+        elif pull.error not in (CLIENT_GONE, NODE_STOPPED) and not is_attachment(pull.image):
             self._failed[pull.image] = pull.error
 
     def forget_failure(self, image: str) -> None:

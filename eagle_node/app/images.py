@@ -39,7 +39,7 @@ from eagle_node.hub.names import (
     split_image,
 )
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
-from eagle_node.registry.names import BadName, BlobRef, Repository
+from eagle_node.registry.names import BadName, BlobRef, Repository, is_attachment
 from eagle_node.tracker.messages import MAX_COUNTED
 
 MAX_BLOBS = 16384
@@ -373,8 +373,9 @@ class CachedImages(Struct, frozen=True):
     """The node count of each image, and when it expires."""
 
     async def rows(self, text: str) -> schema.Images:
-        """Images with at least one cached blob, the latest first."""
+        """Images with at least one cached blob, the latest first. Signatures only if pinned."""
         found = [each for each in self._present() if text.lower() in each.name.lower()]
+        found = [each for each in found if not is_attachment(each.name) or self._is_pinned(each)]
         with suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(_COUNT_TIMEOUT_S):
                 for image in sorted(found, key=self._count_expires_at):

@@ -56,6 +56,11 @@ REFERRERS_TAG = re.compile(r"sha256-([0-9a-f]{64})(?:\.\w+)?")
 """The referrers tag schema (OCI distribution-spec), and cosign's ``.sig``, ``.att``, ``.sbom``."""
 
 
+def is_attachment(name: str) -> bool:
+    """Whether ``repository:tag`` has a `REFERRERS_TAG`, and so belongs to another image."""
+    return REFERRERS_TAG.fullmatch(name.rpartition(":")[2]) is not None
+
+
 class BadName(EagleError):
     """A request has an invalid name or path.
 

@@ -104,3 +104,23 @@ async def test_a_kept_signature_outlasts_other_pulls_in_an_outage(here: Site[Ori
             digest = other.add_random(4 * MIB, seed=seed)
             await http.download(blob_url(node, digest, ns="other.test"), digest=digest)
         await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
+
+
+async def test_a_signature_is_listed_as_an_image_only_if_pinned(
+    here: Site[Origin],
+) -> None:
+    node = await here.node("a")
+    signature = f"{NAME}/{REPOSITORY}:{signature_tag(IMAGE)}"
+    images = [*EAGLE_NODE, "images", "--api", node.api_url]
+
+    async def listed() -> set[str]:
+        return {each["image"] for each in (await node.api("/v1/images"))["images"]}
+
+    await run([*EAGLE_NODE, "preheat", APP, "--api", node.api_url])
+    await http.get(
+        manifest_url(node, signature_tag(IMAGE)), headers={"Accept": ", ".join(MANIFESTS)}
+    )
+    await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
+    assert await listed() == {APP}
+    await run([*images, "--pin", signature])
+    assert await listed() == {APP, signature}
