@@ -206,7 +206,8 @@ class ImageArchive:
             top = self._manifest(each.digest, each.media_type)
             annotations = each.annotations or {}
             name = _name_in(annotations)
-            if (named := name.partition("@")[2]) != each.digest and named in self._blobs:
+            named = name.partition("@")[2]
+            if named != each.digest and self._is_below(each.digest, named):
                 top = self._manifest(named)  # ``get`` lists one platform of this index
             tag = name.rpartition(":")[2]
             if REFERRERS_TAG.fullmatch(tag):
@@ -221,6 +222,19 @@ class ImageArchive:
         below = {child.digest for each in images for child in index_entries(each.top.body) or ()}
         covered = below | {digest_of(each.top.body) for each in images if each.name}
         return [each for each in images if each.name or digest_of(each.top.body) not in covered]
+
+    def _is_below(self, digest: str, index: str) -> bool:
+        """Whether ``index`` leads to a manifest. Tools that change an image keep its name."""
+        found = {index}
+        unread = [index]
+        while unread:
+            if (parent := unread.pop()) in self._blobs:
+                children = {
+                    each.digest for each in index_entries(self._manifest(parent).body) or ()
+                }
+                unread += children - found
+                found |= children
+        return digest in found
 
     def _find_referrers(self) -> None:
         """``cosign save`` writes them without listing them in ``index.json``."""

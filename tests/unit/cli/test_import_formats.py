@@ -206,6 +206,19 @@ async def test_an_index_may_lack_some_platforms_but_not_all() -> None:
         await read(tar(layout(index)))
 
 
+@pytest.mark.parametrize("depth", [0, 1, 2], ids=["image", "index", "nested index"])
+async def test_a_digest_in_a_name_does_not_undo_a_change_of_the_image(depth: int) -> None:
+    """``get`` lists one platform under the digest of its index. umoci and olot keep that name."""
+    originals = [manifest()]
+    for _ in range(depth):
+        originals.append(json.dumps({"manifests": [described(originals[-1])]}).encode())
+    names = {FULL_NAME: f"app@{digest_of(originals[-1])}"}
+    changed = manifest(annotations={})
+    for listed, meant in ((manifest(), originals[-1]), (changed, changed)):
+        archive = tar(layout((listed, names), more=tuple(originals)))
+        assert (await read(archive, NAME))[NAME].digest == digest_of(meant)
+
+
 async def test_a_name_chooses_among_images_or_renames_the_only_one() -> None:
     other = manifest(annotations={})
     both = tar(layout((manifest(), {REF_NAME: "1"}), (other, {REF_NAME: "2"})))
