@@ -81,7 +81,9 @@ class _Index(Struct):
     manifests: list[_Descriptor] | None = None
 
 
-class _SavedImage(Struct, rename="pascal"):
+class _SavedImage(Struct, rename={"repo_tags": "repotags"}):
+    """An entry of Docker's ``manifest.json``, with its keys in lower case."""
+
     config: str
     layers: list[str] | None = None
     repo_tags: list[str] | None = None
@@ -253,7 +255,7 @@ class ImageArchive:
 
     def _of_docker(self) -> list[_Image]:
         """It has no manifests, so they are made here. The config, and so the image's id, stays."""
-        saved = self._document("manifest.json", list[_SavedImage])
+        saved = self._saved_images()
         unpacked = self._unpacked_digests(path for each in saved for path in each.layers or ())
         images = []
         for each in saved:
@@ -274,6 +276,15 @@ class ImageArchive:
             top = StoredManifest(OCI_MANIFEST, msgspec.json.encode(manifest))
             images += [_Image(top, name) for name in each.repo_tags or [""]]
         return images
+
+    def _saved_images(self) -> list[_SavedImage]:
+        """containerd and skopeo ignore the case of the keys, and some tools rely on that."""
+        entries = self._document("manifest.json", list[dict[str, object]])
+        lowered = [{key.lower(): value for key, value in each.items()} for each in entries]
+        try:
+            return msgspec.convert(lowered, list[_SavedImage])
+        except ValueError as error:
+            raise self._damaged(f"manifest.json is malformed: {error}") from error
 
     def _unpacked_digests(self, paths: Iterable[str]) -> dict[str, Digest]:
         """Those of the layers in gzip whose names do not prove them."""

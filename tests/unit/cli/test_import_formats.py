@@ -119,6 +119,13 @@ async def test_an_old_docker_archive_gets_a_manifest(layer: bytes, ending: str) 
     assert layers[0]["mediaType"].endswith(ending)
 
 
+async def test_the_keys_of_an_old_docker_archive_may_have_any_case() -> None:
+    """containerify 4.1 writes these, and containerd imports them."""
+    saved = {"config": "c.json", "repoTags": [NAME], "layers": ["a/layer.tar", "b/layer.tar"]}
+    files = {**old_docker(), "manifest.json": json.dumps([saved]).encode()}
+    assert await read(tar(files, SAME_LAYER)) == await read(tar(old_docker(), SAME_LAYER))
+
+
 async def test_a_directory_of_skopeo_keeps_its_digest_and_needs_a_name() -> None:
     content = (await read(tar(skopeo_dir()), NAME))[NAME]
     assert content.digest == digest_of(skopeo_dir()["manifest.json"])
@@ -262,6 +269,7 @@ REFUSED = {
     "old, wrong layer": (tar(old_docker(b"other"), SAME_LAYER), "have another digest"),
     "old, wrong gzip": (tar(old_docker(gzip.compress(b"x")), SAME_LAYER), "have another digest"),
     "old, no layer": (tar(old_docker()), "it lacks 'b/layer.tar'"),
+    "old, no config": (tar({"manifest.json": b"[{}]"}), "manifest.json is malformed"),
     "link to itself": (tar(old_docker(), header("b/layer.tar", b"2", "layer.tar")), "it lacks"),
     "parent": (tar({"../x": b""}), "leads out of it"),
     "absolute": (tar({"/etc/x": b""}), "leads out of it"),
