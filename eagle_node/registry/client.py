@@ -4,16 +4,25 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterable, AsyncIterator, Mapping
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterator,
+    Mapping,
+)
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
     asynccontextmanager,
     closing,
+    contextmanager,
     suppress,
 )
 from functools import partial
-from typing import Literal, NoReturn, Self
+from typing import Any, Literal, NoReturn, Self
 from urllib.parse import urlencode
 
 from msgspec import Struct
@@ -72,7 +81,7 @@ from eagle_node.registry.responses import (
     whole_size,
 )
 from eagle_node.registry.transport import RegistryRequest, Reply, Transport, end_to_end
-from eagle_node.registry.waiting import PING_AFTER_S, Waiter, ping_of
+from eagle_node.registry.waiting import PING_AFTER_S, Ask, Waiter, ping_of
 
 log = logging.getLogger(__name__)
 _HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
@@ -408,13 +417,28 @@ class RegistryClient(RegistryApi):
     async def _get(self, resource: Resource, wanted: RequestedRange) -> AsyncIterator[Reply]:
         """A range goes straight to the storage that the registry has just redirected to."""
         if wanted.headers() and (reply := await self._get_from_storage(resource, wanted)):
-            with closing(reply):
+            with closing(reply), self._noting_stall(resource, reply):
                 yield reply
             return
         async with self.read("GET", resource, wanted.headers(), is_for_thread=True) as reply:
             if reply.was_redirected and reply.status in (200, 206):
                 self._redirects[resource] = reply.request
-            yield reply
+            with self._noting_stall(resource, reply):
+                yield reply
+
+    @contextmanager
+    def _noting_stall(self, resource: Resource, reply: Reply) -> Iterator[None]:
+        """If a mirror's body stalls in the block, the download resumes at the next server."""
+        try:
+            yield
+        finally:
+            server = reply.request.endpoint
+            if reply.stall and server in self.endpoints.mirrors_of(resource.repository.registry):
+                log.info(
+                    "%s: its mirror is asked last for a while: %s", resource.subject, reply.stall
+                )
+                self.health.stalled(server.name, reply.stall)
+                self._redirects.pop(resource, None)
 
     async def _get_from_storage(self, resource: Resource, wanted: RequestedRange) -> Reply | None:
         """None at any failure: the signature of the URL may have expired."""
@@ -467,7 +491,7 @@ class RegistryClient(RegistryApi):
 
         A POST with a ``body`` must change nothing, because it may be sent twice. As in containerd,
         the first mirror that succeeds is used; after any other outcome or a timeout the next one is
-        asked, and at last the registry.
+        asked, and at last the registry. For a blob, a mirror that has stalled comes after that.
         """
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
@@ -491,14 +515,18 @@ class RegistryClient(RegistryApi):
                     self._send(request, resource.credentials, protection_space=repository.name)
                 )
 
-            mirrors = [
-                (each.name, partial(self._ask_mirror, each, request, resource, held))
-                for each in self._mirrors_for(resource)
-            ]
+            mirrors: list[tuple[str, Ask]] = []
+            ask_last: Callable[[], Coroutine[Any, Any, Reply]] = ask_registry
+            for each in self._mirrors_for(resource):
+                ask = partial(self._ask_mirror, each, request, resource, held)
+                if is_for_thread and self.health.has_stalled(each.name):
+                    ask_last = partial(_with_fallback, ask_last, ask)
+                else:
+                    mirrors.append((each.name, ask))
             if mirrors:
-                yield await self._waiter.first_success(mirrors, ask_registry)
+                yield await self._waiter.first_success(mirrors, ask_last)
             else:
-                yield await ask_registry()
+                yield await ask_last()
 
     def _mirrors_for(self, resource: Resource) -> list[RegistryEndpoint]:
         """A silent one is left out, until that is forgotten or it has answered a ping."""
@@ -630,6 +658,19 @@ class RegistryClient(RegistryApi):
             return await self._pings.run(ping.endpoint.name, status) == reply.status
         except Unavailable:
             return False
+
+
+async def _with_fallback(ask: Callable[[], Awaitable[Reply]], fallback: Ask) -> Reply:
+    """The outcome of ``ask``, unless that is a failure and ``fallback`` has a reply."""
+    try:
+        reply = await ask()
+    except EagleError:
+        if (other := await fallback()) is None:
+            raise
+        return other
+    if reply.status < 400:
+        return reply
+    return await fallback() or reply
 
 
 def _is_same_resource(reply: Reply, resource: Resource) -> bool:

@@ -68,6 +68,7 @@ class RegistryHealth:
         self._silent = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
         self._down = ExpiringDict[str, str](_MAX_REGISTRIES, RECENT_S, clock=clock)
         """The timeout of each registry that is down."""
+        self._stalled = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
         self._served_elsewhere = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
         self._heard_at = BoundedDict[str, float](_MAX_REGISTRIES)
 
@@ -158,6 +159,15 @@ class RegistryHealth:
     def was_overtaken(self, mirror: str, reason: str) -> None:
         """Record that a mirror has left a request open. Its next response ends the failure."""
         self._record_failure(mirror, reason)
+
+    def stalled(self, mirror: str, reason: str) -> None:
+        """Record that a mirror has sent the head of a blob's response, but not its body."""
+        self._record_failure(mirror, reason)
+        self._stalled[mirror] = True
+
+    def has_stalled(self, mirror: str) -> bool:
+        """Whether that is recent. A response does not end it, because a head proves nothing."""
+        return mirror in self._stalled
 
     def is_silent(self, registry: str) -> bool:
         """Whether the registry has recently been silent or down, and has not answered since."""

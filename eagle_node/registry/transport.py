@@ -236,6 +236,8 @@ class Reply:
         self._transport = transport
         self._response = response
         self._has_body_begun = False
+        self.stall: str | None = None
+        """The error, if the body has timed out, or has failed before its first byte."""
         self.waiting_since = math.inf
         """When (`monotonic`) the running read of the body began."""
         self.request = request
@@ -313,6 +315,10 @@ class Reply:
             with translated(self.name, timeout_s):
                 yield
             self._has_body_begun = True
+        except Unavailable as error:
+            if isinstance(error, NoResponse) or not self._has_body_begun:
+                self.stall = str(error)
+            raise
         finally:
             self.waiting_since = math.inf
 

@@ -10,12 +10,12 @@ import pytest
 from aiohttp import web
 
 from eagle_node.registry.credentials import basic
-from tests.support import http, write
+from tests.support import MIB, http, write
 from tests.support.images import random_image
 from tests.support.node import EAGLE_NODE, ELECTED, eagle_node
 from tests.support.origin import CLOSING, NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import CommandFailed, run
-from tests.support.pulls import REPOSITORY, blob_url, manifest_url, refusal
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, refusal
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import site
 from tests.support.waiting import until
@@ -113,6 +113,44 @@ async def test_a_slow_mirror_is_waited_for_if_the_registry_is_of_no_use(
         async with eagle_node(tmp_path / "node", config, "--registry-timeout=3") as node:
             assert await image.pull(node) == [None, None]
             assert "no data for" not in node.log()
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_redirected"),
+    [(Behaviour(stall=0), False), (Behaviour(cut=0), False), (Behaviour(stall=0), True)],
+    ids=["stalled", "closed", "stalled storage"],
+)
+async def test_the_registry_continues_a_blob_whose_body_a_mirror_holds_back(
+    tmp_path: Path, fault: Behaviour, is_redirected: bool
+) -> None:
+    """The mirror answers each request at once. The client has its 200, and cannot fall back."""
+    async with (
+        scripted_origin() as mirror,
+        scripted_origin() as storage,
+        scripted_origin() as registry,
+    ):
+        (digest,) = {each.add_random(3 * MIB) for each in (mirror, storage, registry)}
+        sender = storage if is_redirected else mirror
+        mirror.always(digest, Behaviour(redirect=storage.url))
+        sender.script(digest, Behaviour(cut=MIB))
+        sender.always(digest, fault)
+        config = _through(mirror, tmp_path, registry.url)
+        async with eagle_node(tmp_path / "node", config, "--registry-timeout=2") as node:
+            await pull_blob(node, digest)
+            assert registry.sent(digest) == 2 * MIB
+            assert mirror.host in str((await node.status())["registries"]["unavailable"])
+
+
+@pytest.mark.parametrize("is_reachable", [False, True], ids=["unreachable", "404"])
+async def test_a_mirror_continues_after_a_stall_if_the_registry_is_of_no_use(
+    tmp_path: Path, is_reachable: bool
+) -> None:
+    async with scripted_origin() as mirror, scripted_origin() as registry:
+        digest = mirror.add_random(3 * MIB)
+        mirror.script(digest, Behaviour(stall=MIB))
+        config = _through(mirror, tmp_path, registry.url if is_reachable else "http://127.0.0.1:1")
+        async with eagle_node(tmp_path / "node", config, "--registry-timeout=2") as node:
+            await pull_blob(node, digest)
 
 
 async def test_an_excluded_repository_is_not_preheated(tmp_path: Path) -> None:
