@@ -197,7 +197,7 @@ async def slow_wave(
             own = ["--name", name, "--zone", zone, "--role", "proxy,peer"]
             own += ["--upload-limit", str(rate * _FAST_SHARE)]
             if number == 0:
-                own += ["--role", "proxy,peer,seeder,tracker", "--peer-port", str(seeder.port)]
+                own += ["--role", "seeder,tracker", "--peer-port", str(seeder.port)]
             elif number == nodes // 2:
                 slow = str(int(rate * _SLOW_SHARE))
                 own += ["--download-limit", slow, "--upload-limit", slow]

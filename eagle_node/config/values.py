@@ -673,7 +673,7 @@ SECONDS = ValueType("DURATION", _parse_seconds, (int, float, str), 'a duration l
 SECONDS_OR_ZERO = ValueType("DURATION", _parse_seconds_or_zero, SECONDS.toml, SECONDS.forms)
 SWITCH = ValueType("true|false", _parse_boolean, (bool,), "true or false")
 REGEX = ValueType("REGEX", _parse_regex)
-ROLES = ValueType("auto|LIST", _parse_roles)
+ROLES = ValueType("auto|LIST", _parse_roles, is_cumulative=True)
 EXCLUDED_ROLES = ValueType("LIST", _parse_excluded_roles, unset=frozenset(), is_cumulative=True)
 IP = ValueType("IP", _parse_any_ip, unset="")
 REACHABLE_IP = ValueType("IP", _parse_reachable_ip, unset="")

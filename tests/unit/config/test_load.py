@@ -71,6 +71,10 @@ def test_a_repeated_flag_adds_to_a_list_of_exceptions() -> None:
     assert config.no_proxy == "a,b"
 
 
+def test_a_repeated_role_adds_to_the_roles() -> None:
+    assert loaded("role=seeder role=tracker,peer").roles == {Role.SEEDER, Role.TRACKER, Role.PEER}
+
+
 def test_standard_variables_have_the_lowest_precedence(file: Path) -> None:
     """As curl reads them, the one in lower case wins."""
     standard = {"HTTPS_PROXY": "proxy:3128", "https_proxy": "http://lower:3128/", "NO_PROXY": "a,b"}
