@@ -465,6 +465,7 @@ class PreheatJob(Struct, frozen=True, kw_only=True):
     targets: tuple[PreheatTarget, ...]
     error: str = ""
     include: Annotated[tuple[str, ...], about("The patterns that select a model's files.")] = ()
+    waiting: Annotated[str, about("What it or its nodes wait for, as a sentence; else empty.")] = ""
 
 
 class PreheatJobs(Struct, frozen=True, kw_only=True):

@@ -211,14 +211,18 @@ async def _login_for(arguments: argparse.Namespace) -> str:
 async def _follow(
     api: ApiClient, job: PreheatJob, names: Mapping[str, str], *, quiet: bool
 ) -> PreheatJob:
-    """Poll the job until it ends, showing progress on a terminal."""
+    """Poll the job until it ends, showing progress on a terminal, and elsewhere its waits."""
     from rich.live import Live
 
     failures = 0
+    waiting = ""
     with Live(console=new_console(stderr=True), auto_refresh=False, transient=True) as live:
         while job.state not in _ENDED:
             if live.console.is_terminal and not quiet:
                 live.update(_progress(job, names), refresh=True)
+            elif job.waiting not in ("", waiting) and not quiet:
+                waiting = job.waiting
+                print(f"job {job.id}: {waiting}", file=sys.stderr)
             await asyncio.sleep(_POLL_S)
             try:
                 job = await api.preheat_job(job.id)
@@ -242,6 +246,9 @@ async def _list_jobs(arguments: argparse.Namespace) -> None:
         created = job.created_at.partition(".")[0].replace("T", " ")
         table.add_row(str(job.id), job.image, job.nodes, job.state, _done(job), created)
     new_console().print(table if jobs else "no preheat jobs")
+    for job in jobs:
+        if job.waiting:
+            print(f"job {job.id}: {job.waiting}")
 
 
 async def _cancel(arguments: argparse.Namespace) -> None:
@@ -279,7 +286,8 @@ def _progress(job: PreheatJob, names: Mapping[str, str]) -> RenderableType:
         have = (f"{target.blobs}/{job.blobs}", format_size(target.have_bytes))
         table.add_row(_target_name(target, names), bar, *have, target.state)
     rest = f"and {len(targets) - _MAX_ROWS} more" if len(targets) > _MAX_ROWS else ""
-    return Group(f"job {job.id}  {job.image}  {job.state}  {_done(job)} nodes", table, rest)
+    head = f"job {job.id}  {job.image}  {job.state}  {_done(job)} nodes  {job.waiting}"
+    return Group(head.rstrip(), table, rest)
 
 
 def _target_name(target: PreheatTarget, names: Mapping[str, str]) -> str:

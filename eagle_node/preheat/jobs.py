@@ -236,6 +236,20 @@ class JobProgress:
                 self.targets[node] = target
                 self._progressed_at = now
 
+    def waiting(self, reports: Mapping[NodeId, TaskReport]) -> str:
+        """What the targets wait for, as `PreheatJob.waiting` says it."""
+        running = [node for node, each in self.targets.items() if each.state == "running"]
+        reported = [reports[node] for node in running if node in reports]
+        counts = {
+            "the hub's quota": sum(each.is_rate_limited for each in reported),
+            "the downloads of another job": sum(each.is_queued for each in reported),
+        }
+        return "; ".join(
+            f"waiting for {cause} on {count} of {len(self.targets)} nodes"
+            for cause, count in counts.items()
+            if count
+        )
+
     def has_succeeded(self, now: float) -> bool:
         """Whether every target has every blob. Raises `Unavailable` if the job has failed."""
         targets = self.targets.values()
@@ -402,6 +416,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     async def _run(self, number: int, options: _JobOptions) -> None:
         slots = self._model_slots if is_model(self._jobs[number].image) else self._image_slots
+        if slots.locked():
+            self._note(number, waiting=f"waiting for a slot: {MAX_PARALLEL} other jobs run")
         try:
             async with slots:
                 await self._update(number, state="running")
@@ -500,9 +516,16 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         credentials = forwarded_credentials(authorization_of(options.credentials))
         client = HubClient(credentials, NamedBy.ANOTHER_HOST)
         done: Selected = {}
-        select = partial(self.models.select, parse_model(job.image), job.include, client, done)
-        log_wait = partial(log.info, "preheat job %d waits %.0f s for the hub's quota", job.id)
-        files = await retry_at_quota_reset(select, log_wait)
+
+        async def select() -> Sequence[SelectedFile]:
+            self._note(job.id, waiting="")
+            return await self.models.select(parse_model(job.image), job.include, client, done)
+
+        def note_wait(wait_s: float) -> None:
+            log.info("preheat job %d waits %.0f s for the hub's quota", job.id, wait_s)
+            self._note(job.id, waiting="waiting for the hub's quota")
+
+        files = await retry_at_quota_reset(select, note_wait)
         commit = files[0].commit.revision
         return PreheatTask(
             id=self._task_id(job, model_digest(commit)),
@@ -569,8 +592,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             if (report := self.worker.report(task.id)) is not None:
                 reports[own] = report
             progress.update(reports, live, monotonic())
-            if (targets := tuple(progress.targets.values())) != self._jobs[number].targets:
-                self._note_progress(number, targets)
+            targets = tuple(progress.targets.values())
+            self._note(number, targets=targets, waiting=progress.waiting(reports))
             if progress.has_succeeded(monotonic()):
                 return
             await asyncio.sleep(_POLL_S)
@@ -608,13 +631,17 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             log.debug("preheat task %s: %s", task.id, error)
             return reports, None
 
-    def _note_progress(self, number: int, targets: tuple[PreheatTarget, ...]) -> None:
-        """It is not stored, because the targets report again to a job that resumes."""
-        self._jobs[number] = replace(self._jobs[number], updated_at=wall_clock(), targets=targets)
-        self.on_change(self._jobs[number])
+    def _note(self, number: int, **changes: Any) -> None:
+        """Publish progress or a wait. It is not stored, because a job that resumes learns it."""
+        job = replace(self._jobs[number], **changes)
+        if job != self._jobs[number]:
+            self._jobs[number] = replace(job, updated_at=wall_clock())
+            self.on_change(self._jobs[number])
 
     async def _update(self, number: int, **changes: Any) -> None:
-        await self._save(replace(self._jobs[number], updated_at=wall_clock(), **changes))
+        """Store a step of the job, which ends its wait."""
+        job = replace(self._jobs[number], updated_at=wall_clock(), waiting="", **changes)
+        await self._save(job)
 
     async def _save(self, job: PreheatJob) -> None:
         self._jobs[job.id] = job

@@ -71,6 +71,7 @@ class _RunningTask(Struct):
     current: set[Digest] = set()
     """Blobs that are being downloaded."""
     is_queued: bool = False
+    is_rate_limited: bool = False
     ended: bool = False
     error: str = ""
     work: asyncio.Task[None] | None = None
@@ -123,6 +124,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             ended=running.ended,
             error=running.error,
             is_queued=running.is_queued,
+            is_rate_limited=running.is_rate_limited,
         )
 
     async def run(self) -> None:
@@ -213,17 +215,19 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         resolved: set[str] = set()
 
         async def download() -> None:
+            running.is_rate_limited = False
             running.is_queued = True
             async with self._download_lock:
                 running.is_queued = False
                 await self._download(task, running, credentials, resolved)
 
-        def log_wait(wait_s: float) -> None:
+        def note_wait(wait_s: float) -> None:
+            running.is_rate_limited = True
             log.info("preheat of %s waits %.0f s for the hub's quota", task.repository, wait_s)
 
         try:
             if is_model(task.repository):
-                await retry_at_quota_reset(download, log_wait)
+                await retry_at_quota_reset(download, note_wait)
             else:
                 await download()
         except EagleError as error:

@@ -354,6 +354,8 @@ class TaskReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why it has failed."""
     is_queued: bool = False
     """Whether it waits for the downloads of another task."""
+    is_rate_limited: bool = False
+    """Whether it waits for a hub's quota."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "have_bytes", min(self.have_bytes, MAX_SIZE))

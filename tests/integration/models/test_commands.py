@@ -28,7 +28,7 @@ from tests.support.hub import TOKEN, Access, Hub, running_hub
 from tests.support.images import random_image
 from tests.support.model_clients import files_in
 from tests.support.node import EAGLE_NODE, cluster_key
-from tests.support.process import CommandFailed, run
+from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY
 from tests.support.site import site
 from tests.support.waiting import until, until_value
@@ -322,6 +322,10 @@ async def test_targets_wait_for_the_hubs_quota_and_run_other_jobs_meanwhile(tmp_
             for node in here.nodes:
                 await node.until_logged("for the hub's quota")
             await command(host, *weights)
+            await until_value(
+                lambda: command(host, "preheat", "--list"),
+                lambda listed: "job 2: waiting for the hub's quota on 2 of 2 nodes" in listed,
+            )
             hub.quota = math.inf
             job = json.loads(await preheat)
         counted = [(each["blobs"], each["have_bytes"]) for each in job["targets"]]
@@ -365,3 +369,22 @@ async def test_jobs_that_wait_for_the_hubs_quota_hold_up_no_image(tmp_path: Path
                 await api.preheat(f"hf://team/{number}")
         await node.until_logged("for the hub's quota", count=MAX_PARALLEL)
         assert "succeeded" in await command(node, "preheat", f"{origin.NAME}/{REPOSITORY}:latest")
+
+
+async def test_preheat_says_what_a_job_waits_for(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        (node,) = here.nodes
+        here.hub.quota = 0
+        here.hub.quota_reset_s = 300
+        async with ApiClient(node.api_url) as api:
+            for number in range(MAX_PARALLEL):
+                here.hub.commit(f"team/{number}", LFS_FILES)
+                await api.preheat(f"hf://team/{number}")
+        await node.until_logged("for the hub's quota", count=MAX_PARALLEL)
+        assert "job 1: waiting for the hub's quota" in await command(node, "preheat", "--list")
+        argv = [*EAGLE_NODE, "preheat", "hf://team/0", "--nodes=seeders", f"--api={node.api_url}"]
+        async with running(argv, log=tmp_path / "preheat.log") as preheat:
+            await preheat.until_logged("job 5: waiting for a slot")
+            await command(node, "preheat", "--cancel=1")
+            await preheat.until_logged("job 5: waiting for the hub's quota")
+        assert "job 1: waiting" not in await command(node, "preheat", "--list")
