@@ -81,7 +81,7 @@ def stored_node_id(data_dir: Path) -> NodeId | None:
 
 
 def forget_membership(data_dir: Path) -> None:
-    """Delete the node's id, votes, saved members and the cluster's settings: it is a new member.
+    """Delete the node's id, votes, known nodes and the cluster's settings: it is a new member.
 
     The id goes first: without it, a running node leaves the settings alone. Raises `OSError`.
     """
@@ -90,6 +90,7 @@ def forget_membership(data_dir: Path) -> None:
         data_dir / "members.json",
         *settings_files(data_dir),
         *data_dir.glob("raft.sqlite*"),
+        *data_dir.glob("tracker.sqlite*"),
     ):
         path.unlink(missing_ok=True)
 

@@ -7,7 +7,6 @@ from aiohttp import web
 
 from eagle_node.api.access import AccessPolicy
 from eagle_node.api.server import ApiError
-from eagle_node.app.identity import stored_node_id
 from eagle_node.app.parts import Parts
 from eagle_node.catalog.exchange import Exchange
 from eagle_node.catalog.replicas import Replicas
@@ -32,9 +31,6 @@ async def start_imports(parts: Parts) -> ImportService | None:
     tasks = await parts.open(TaskSet())
 
     def record_keys(keys: KeyRing) -> None:
-        """``join`` replaces the key of a running node too, but deletes its id first."""
-        if stored_node_id(parts.config.data_dir) != parts.own.node_id:
-            tasks.spawn(catalog.abandon(), name="former catalog")
         tasks.spawn(catalog.use_keys(key_ids(keys)), name="catalog keys")
 
     def outdated_nodes() -> list[str]:

@@ -155,7 +155,9 @@ class Parts:
         name = f"{config.name} ({identifier[:8]})"
         roles = ", ".join(sorted(config.roles))
         log.info("eagle-node %s starts on %s; roles: %s", build_version(), name, roles)
-        self.key_file = ClusterKeyFile(config.cluster_key_file) if config.cluster_key_file else None
+        key_path = config.cluster_key_file
+        id_file = config.data_dir / "node-id"
+        self.key_file = ClusterKeyFile(key_path, id_file=id_file) if key_path else None
         self.identity = self._open_identity(self.key_file) if self.key_file else None
         """Certificates derived from the cluster key."""
         self.key_removal = self._new_key_removal()

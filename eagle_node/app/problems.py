@@ -30,7 +30,7 @@ from eagle_node.preheat.keeper import Keeper
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.endpoints import REPOSITORY_RULES
 from eagle_node.registry.health import remedy_for
-from eagle_node.security.cluster_key import ClusterKeyFile
+from eagle_node.security.cluster_key import JOINED_OTHER, ClusterKeyFile
 from eagle_node.security.trust import Trust
 
 if TYPE_CHECKING:
@@ -113,6 +113,9 @@ class Problems(Struct, frozen=True, kw_only=True):
         if self.key_file is not None and self.key_file.error:
             remedy = "restore the file from another host before this node restarts"
             yield warning("cluster key", self.key_file.error, remedy)
+        if self.key_file is not None and self.key_file.is_of_other_cluster:
+            text = f"{JOINED_OTHER}, but its node is still in the former one"
+            yield warning("cluster key", text, "restart the node")
         if no_key := self.trust.finding():
             yield no_key
 

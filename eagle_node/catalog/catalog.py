@@ -11,7 +11,6 @@ import hashlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -105,17 +104,6 @@ class Catalog:
         if key_ids != self._key_ids:
             self._key_ids = key_ids
             await self.save()
-
-    async def abandon(self) -> None:
-        """Start with an empty catalog, because this host has joined another cluster."""
-        async with self._writing:
-            if not self._entries:
-                return
-            self.held = frozenset()
-            self._apply({}, {})
-            with suppress(OSError):  # the next start does it, since the file names the former keys
-                why = "this host has joined a cluster"
-                await asyncio.to_thread(set_aside, self._path, why, state="foreign")
 
     async def set_held(self, content: Digest, *, is_held: bool) -> None:
         """Record that this node has become a replica, or is none any more."""

@@ -306,7 +306,8 @@ class _Host:
             print(f"{service.UNIT}: enabled and running")
             return True
         is_running = running_node(self.config.data_dir) is not None
-        if is_running and not self._has_changed:
+        has_id = stored_node_id(self.config.data_dir) is not None  # else it ran before the join
+        if is_running and has_id and not self._has_changed:
             return True
         command = shlex.join(["eagle-node", "run", "--config", str(self.files.path)])
         print(f"{'restart' if is_running else 'start'} the node of this host: {command}")

@@ -14,19 +14,21 @@ import re
 import secrets
 import stat
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
 from eagle_node.common import ticks
 from eagle_node.common.errors import Overloaded, UsageError
-from eagle_node.common.files import file_version, write_atomically
+from eagle_node.common.files import exists, file_version, write_atomically
 from eagle_node.common.threads import FileAccess, start_thread
 
 log = logging.getLogger(__name__)
 KEY_BYTES = 32
 SERVICE_USER = "eagle-node"
 """The user and the group of the packaged service."""
+JOINED_OTHER = "this host has joined another cluster"
 _FLAG = "--cluster-key-file"
 _IF_MANAGED = "if others manage the file, change it there (eagle-node keys --help)"
 _MAX_FILE_SIZE = 64 << 10
@@ -184,16 +186,20 @@ class ClusterKeyFile:
     """The keys in a file. Run `watch` as a task to reload them. Raises `UsageError`.
 
     If the file is malformed, missing or hangs, the last valid keys stay in use and an error is
-    logged.
+    logged. They also stay after a ``join`` to another cluster, which deletes ``id_file`` first:
+    with the new key, this process would carry its members and its leases into that cluster.
     """
 
-    def __init__(self, path: Path, *, reload_s: float = 3.0) -> None:
+    def __init__(self, path: Path, *, id_file: Path | None = None, reload_s: float = 3.0) -> None:
         self._path = path
+        self._id_file = id_file
         self._reload_s = reload_s
         self._lock = asyncio.Lock()
         self._version = FileAccess(partial(file_version, path))
         self.error = ""
         """Why the file cannot be read now; empty if it can."""
+        self.is_of_other_cluster = False
+        """Whether the file has the keys of a cluster that only the next process joins."""
         self.keys = load_key_file(path)
         self.on_change: list[Callable[[KeyRing], None]] = []
         """Called with the new keys, in the loop."""
@@ -219,19 +225,33 @@ class ClusterKeyFile:
         async with self._lock:
             try:
                 keys = await start_thread(load_key_file, self._path)
+                self.is_of_other_cluster = await start_thread(self._has_joined_other, keys)
             except (UsageError, Overloaded) as error:
                 self._note_error(str(error))
                 return
             if self.error:
                 self.error = ""
                 log.info("the cluster key file %s is valid again", self._path)
-            self._use(keys)
+            if self.is_of_other_cluster:
+                log.warning("%s: restart this node", JOINED_OTHER)
+            else:
+                self._use(keys)
 
     async def store(self, keys: KeyRing) -> None:
         """Write ``keys`` to the file, then use them. After `UsageError` nothing has changed."""
         async with self._lock:
+            if self.is_of_other_cluster:
+                raise UsageError(f"{JOINED_OTHER}: restart its node")
             await asyncio.to_thread(replace_key_file, self._path, keys)
             self._use(keys)
+
+    def _has_joined_other(self, keys: KeyRing) -> bool:
+        """It blocks. A disk that fails must not keep a removed key in use."""
+        if self._id_file is None or any(each in keys.ring() for each in self.keys.ring()):
+            return False
+        with suppress(OSError):
+            return not exists(self._id_file)
+        return False
 
     def _note_error(self, error: str) -> None:
         if not self.error:

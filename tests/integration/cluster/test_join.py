@@ -41,7 +41,7 @@ from tests.support.images import push, random_image
 from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour
-from tests.support.process import running
+from tests.support.process import CommandFailed, running
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site
@@ -353,11 +353,33 @@ async def test_a_host_brings_no_settings_or_imports_from_its_former_cluster(host
         await hosts.run(name, "config", "set", "--cluster", "cache-size", size)
     await import_model(moving, "hf://acme/model")
     await hosts.run("b", "join", *await hosts.invitation("a"), "--force")
-    await moving.until_status(lambda status: status["node"]["key_id"] == hosts.keys("a").key_id())
+    await moving.until_status(lambda status: "joined another cluster" in str(status["problems"]))
     await moving.restart()
     await until_converged(first, moving)
     assert [(await settings_of(node))["cache-size"] for node in (first, moving)] == ["1GB"] * 2
     assert [await holders(node) for node in (first, moving)] == [{}, {}]
+
+
+async def test_a_node_that_is_restarted_late_brings_no_former_member(hosts: Hosts) -> None:
+    """The new cluster dials it meanwhile, as after an answer by mDNS."""
+    moving, staying = await hosts.cluster("b", "c")
+    await hosts.run("a", "init")
+    first = await hosts.start("a", f"--join={moving.seeder_address}")
+    former_key = hosts.keys("b").key_id()
+    join = ("join", *await hosts.invitation("a"), "--force")
+    await hosts.run("b", *join)
+    moving.process.signal(signal.SIGHUP)
+    await moving.until_logged("configuration reloaded")
+    assert (await moving.status())["node"]["key_id"] == former_key
+    assert "restart the node" in await hosts.run("b", *join)
+    await hosts.refused("b", "keys", "rotate")
+    with pytest.raises(CommandFailed, match="joined another cluster"):
+        await hosts.rotate("c")
+    assert hosts.keys("b") == hosts.keys("a")
+    await moving.restart()
+    await until_converged(first, moving)
+    await staying.until_logged("b (127.0.0.1) left")
+    assert sorted((await hosts.rotate("a"))["followed"]) == ["a", "b"]
 
 
 async def test_no_setting_of_the_cluster_keeps_a_node_from_starting(hosts: Hosts) -> None:
