@@ -252,6 +252,13 @@ async def test_a_preheat_job_is_started_and_cancelled() -> None:
         await ui.until(lambda: "cancelled nginx" in ui.row)
 
 
+async def test_a_preheat_job_shows_what_it_waits_for() -> None:
+    node = FakeNode()
+    node.jobs[8] = replace(node.jobs[8], waiting="waiting for the hub's quota")
+    async with dashboard("4J", node) as ui:
+        await ui.shows("▶ waiting for the hub's quota")
+
+
 async def test_events_follow_until_the_cursor_moves_up() -> None:
     async with dashboard("5") as ui:
         for n in range(30):

@@ -126,6 +126,7 @@ class PreheatPage(TablePage[PreheatJob]):
             ("size", text.size(job.size_bytes)),
             ("started (UTC)", job.created_at[:19].replace("T", " ")),
             ("changed (UTC)", job.updated_at[:19].replace("T", " ")),
+            *([("now", job.waiting)] if job.waiting else []),
             *([("error", job.error)] if job.error else []),
         ]
         for each in self._targets(job):
@@ -170,8 +171,8 @@ class PreheatPage(TablePage[PreheatJob]):
         counted = join(_marked(state, f"{many:,} {state}") for state, many in states)
         what = f"{text.size(job.size_bytes)} each, {job.platform or 'default platform'}"
         lines = [spread(counted, Style.MUTED(what) if cells >= 100 else (), cells)]
-        if job.error:
-            lines.append(_marked(job.state, job.error))
+        if remark := job.error or job.waiting:
+            lines.append(_marked(job.state, remark))
         return lines + [self._target(job, each, cells) for each in self._targets(job)[:rows]]
 
     def _target(self, job: PreheatJob, target: PreheatTarget, cells: int) -> Line:
