@@ -4,15 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import (
-    AsyncIterable,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Coroutine,
-    Iterator,
-    Mapping,
-)
+from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -22,7 +14,7 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import Any, Literal, NoReturn, Self
+from typing import Literal, NoReturn, Self
 from urllib.parse import urlencode
 
 from msgspec import Struct
@@ -428,16 +420,17 @@ class RegistryClient(RegistryApi):
 
     @contextmanager
     def _noting_stall(self, resource: Resource, reply: Reply) -> Iterator[None]:
-        """If a mirror's body stalls in the block, the download resumes at the next server."""
+        """If the body stalls in the block, the download resumes at another server, if any."""
         try:
             yield
         finally:
-            server = reply.request.endpoint
-            if reply.stall and server in self.endpoints.mirrors_of(resource.repository.registry):
+            mirrors = self.endpoints.mirrors_of(resource.repository.registry)
+            if reply.stall and resource.mirrored_as and mirrors:
                 log.info(
-                    "%s: its mirror is asked last for a while: %s", resource.subject, reply.stall
+                    "%s: its server is asked last for a while: %s", resource.subject, reply.stall
                 )
-                self.health.stalled(server.name, reply.stall)
+                server = reply.request.endpoint
+                self.health.stalled(server.name, reply.stall, is_mirror=server in mirrors)
                 self._redirects.pop(resource, None)
 
     async def _get_from_storage(self, resource: Resource, wanted: RequestedRange) -> Reply | None:
@@ -473,8 +466,13 @@ class RegistryClient(RegistryApi):
         Some servers send all blobs as text/html, but a login page must not count as a permission.
         """
         is_known = size is not None and self._sizes.get(resource.digest) == size
-        if not is_known and not resource.may_be_html:
+        if is_known or resource.may_be_html:
+            return
+        try:
             check_content_type(reply, resource.subject)
+        except Unavailable as error:
+            reply.stall = str(error)
+            raise
 
     @asynccontextmanager
     async def read(
@@ -491,7 +489,7 @@ class RegistryClient(RegistryApi):
 
         A POST with a ``body`` must change nothing, because it may be sent twice. As in containerd,
         the first mirror that succeeds is used; after any other outcome or a timeout the next one is
-        asked, and at last the registry. For a blob, a mirror that has stalled comes after that.
+        asked, and at last the registry. For a blob, the server that has stalled last comes last.
         """
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
@@ -515,18 +513,17 @@ class RegistryClient(RegistryApi):
                     self._send(request, resource.credentials, protection_space=repository.name)
                 )
 
-            mirrors: list[tuple[str, Ask]] = []
-            ask_last: Callable[[], Coroutine[Any, Any, Reply]] = ask_registry
-            for each in self._mirrors_for(resource):
-                ask = partial(self._ask_mirror, each, request, resource, held)
-                if is_for_thread and self.health.has_stalled(each.name):
-                    ask_last = partial(_with_fallback, ask_last, ask)
-                else:
-                    mirrors.append((each.name, ask))
-            if mirrors:
-                yield await self._waiter.first_success(mirrors, ask_last)
-            else:
-                yield await ask_last()
+            servers: list[tuple[str, Ask]] = [
+                (each.name, partial(self._ask_mirror, each, request, resource, held))
+                for each in self._mirrors_for(resource)
+            ]
+            if not servers:
+                yield await ask_registry()
+                return
+            servers.append((endpoint.name, ask_registry))
+            if is_for_thread:
+                servers.sort(key=lambda server: self.health.stalled_at(server[0]))
+            yield await self._waiter.first_success(servers, ask_registry)
 
     def _mirrors_for(self, resource: Resource) -> list[RegistryEndpoint]:
         """A silent one is left out, until that is forgotten or it has answered a ping."""
@@ -658,19 +655,6 @@ class RegistryClient(RegistryApi):
             return await self._pings.run(ping.endpoint.name, status) == reply.status
         except Unavailable:
             return False
-
-
-async def _with_fallback(ask: Callable[[], Awaitable[Reply]], fallback: Ask) -> Reply:
-    """The outcome of ``ask``, unless that is a failure and ``fallback`` has a reply."""
-    try:
-        reply = await ask()
-    except EagleError:
-        if (other := await fallback()) is None:
-            raise
-        return other
-    if reply.status < 400:
-        return reply
-    return await fallback() or reply
 
 
 def _is_same_resource(reply: Reply, resource: Resource) -> bool:

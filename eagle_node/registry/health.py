@@ -68,7 +68,7 @@ class RegistryHealth:
         self._silent = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
         self._down = ExpiringDict[str, str](_MAX_REGISTRIES, RECENT_S, clock=clock)
         """The timeout of each registry that is down."""
-        self._stalled = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
+        self._stalled_at = ExpiringDict[str, float](_MAX_REGISTRIES, RECENT_S, clock=clock)
         self._served_elsewhere = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
         self._heard_at = BoundedDict[str, float](_MAX_REGISTRIES)
 
@@ -160,14 +160,15 @@ class RegistryHealth:
         """Record that a mirror has left a request open. Its next response ends the failure."""
         self._record_failure(mirror, reason)
 
-    def stalled(self, mirror: str, reason: str) -> None:
-        """Record that a mirror has sent the head of a blob's response, but not its body."""
-        self._record_failure(mirror, reason)
-        self._stalled[mirror] = True
+    def stalled(self, server: str, reason: str, *, is_mirror: bool) -> None:
+        """Record that a server has sent the head of a blob's response, but not the blob."""
+        if is_mirror:
+            self._record_failure(server, reason)
+        self._stalled_at[server] = self._clock()
 
-    def has_stalled(self, mirror: str) -> bool:
-        """Whether that is recent. A response does not end it, because a head proves nothing."""
-        return mirror in self._stalled
+    def stalled_at(self, server: str) -> float:
+        """The time of a recent stall. A response does not end it, because a head proves nothing."""
+        return self._stalled_at.get(server, -math.inf)
 
     def is_silent(self, registry: str) -> bool:
         """Whether the registry has recently been silent or down, and has not answered since."""

@@ -237,7 +237,7 @@ class Reply:
         self._response = response
         self._has_body_begun = False
         self.stall: str | None = None
-        """The error, if the body has timed out, or has failed before its first byte."""
+        """The error, if the body has timed out, has failed before its first byte, or is a page."""
         self.waiting_since = math.inf
         """When (`monotonic`) the running read of the body began."""
         self.request = request

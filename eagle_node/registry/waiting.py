@@ -106,36 +106,47 @@ class Waiter:
                 each.cancel()
                 each.add_done_callback(_close_reply)
 
-    async def first_success(self, mirrors: Sequence[tuple[str, Ask]], registry: Ask) -> Reply:
-        """The first successful reply of the named ``mirrors``, else the outcome of ``registry``.
+    async def first_success(self, servers: Sequence[tuple[str, Ask]], registry: Ask) -> Reply:
+        """The first successful reply of the named ``servers``, else the outcome of ``registry``.
 
-        The next server is asked after a failure, or after a mirror's head start. The earlier
-        request then goes on, because a site may reach only that mirror. If the registry refuses,
-        the mirror gets its time once more. A mirror that is overtaken counts as failing.
+        ``registry`` is one of them, and the others are its mirrors. The next server is asked after
+        a failure, or after a server's head start. The earlier request then goes on, because a site
+        may reach only that server. If the registry refuses, a mirror gets its time once more.
+        A mirror that is overtaken counts as failing.
         """
-        waits_s = [self._head_start_s(name) for name, _ in mirrors]
-        asks = [*(ask for _, ask in mirrors), registry]
-        asked: list[asyncio.Task[Reply | None]] = []
+        mirrors = {ask: name for name, ask in servers if ask is not registry}
+        mirror_wait_s = max(map(self._head_start_s, mirrors.values()))
+        asked: dict[Ask, asyncio.Task[Reply | None]] = {}
+        tasks = asked.values()
         async with AsyncExitStack() as running:
-            for ask, wait_s in zip(asks, [*waits_s, None], strict=True):
-                asked.append(await running.enter_async_context(background(ask(), name="read")))
-                await _until_success(asked, or_end_of=asked[-1:], timeout_s=wait_s)
-                if any(map(_has_succeeded, asked)):
+            for name, ask in servers:
+                asked[ask] = await running.enter_async_context(background(ask(), name="read"))
+                wait_s = self._head_start_s(name)
+                await _until_success(tasks, or_end_of=[asked[ask]], timeout_s=wait_s)
+                if any(map(_has_succeeded, tasks)):
                     break
-            last_wait_s = max(waits_s) if _is_refused(asked[-1]) else None
-            await _until_success(asked, or_end_of=asked, timeout_s=last_wait_s)
-            final = next(filter(_has_succeeded, asked), asked[-1])
-            for (name, _), task in zip(mirrors, asked[: asked.index(final)], strict=False):
-                if not task.done() and not self._health.is_failing(name):
-                    reason = f"mirror {name}: no data for {self._transport.timeout_s:.0f} s"
-                    log.info("%s; until it answers, the next server is asked sooner", reason)
-                    self._health.was_overtaken(name, reason)
+            else:
+                await _until_success(tasks, or_end_of=[asked[registry]], timeout_s=None)
+                last_wait_s = mirror_wait_s if _is_refused(asked[registry]) else None
+                await _until_success(tasks, or_end_of=tasks, timeout_s=last_wait_s)
+            final = next(filter(_has_succeeded, tasks), None) or asked[registry]
+            for ask, task in asked.items():
+                if task is final:
+                    break
+                if ask in mirrors and not task.done():
+                    self._note_overtaken(mirrors[ask])
         reply = final.result()
         assert reply is not None
         return reply
 
-    def _head_start_s(self, mirror: str) -> float:
-        return self._ping_after_s if self._health.is_failing(mirror) else self._transport.timeout_s
+    def _note_overtaken(self, mirror: str) -> None:
+        if not self._health.is_failing(mirror):
+            reason = f"mirror {mirror}: no data for {self._transport.timeout_s:.0f} s"
+            log.info("%s; until it answers, the next server is asked sooner", reason)
+            self._health.was_overtaken(mirror, reason)
+
+    def _head_start_s(self, server: str) -> float:
+        return self._ping_after_s if self._health.is_failing(server) else self._transport.timeout_s
 
     async def fresh_or_stale(
         self,

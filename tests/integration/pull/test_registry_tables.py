@@ -141,14 +141,37 @@ async def test_the_registry_continues_a_blob_whose_body_a_mirror_holds_back(
             assert mirror.host in str((await node.status())["registries"]["unavailable"])
 
 
-@pytest.mark.parametrize("is_reachable", [False, True], ids=["unreachable", "404"])
+@pytest.mark.parametrize("fault", ["unreachable", "404", "no answer", "stalled", "web page"])
 async def test_a_mirror_continues_after_a_stall_if_the_registry_is_of_no_use(
-    tmp_path: Path, is_reachable: bool
+    tmp_path: Path, fault: str
 ) -> None:
-    async with scripted_origin() as mirror, scripted_origin() as registry:
-        digest = mirror.add_random(3 * MIB)
+    content = Origin()
+    digest = content.add_random(3 * MIB)
+    behaviours = {"stalled": Behaviour(stall=0), "web page": Behaviour(page=True)}
+    content.always(digest, behaviours.get(fault, Behaviour(status=404)))
+
+    async def fail(request: web.Request) -> web.StreamResponse:
+        if fault == "no answer" and request.path != "/v2/":
+            await request[CLOSING].wait()
+        return await content.serve(request)
+
+    async with scripted_origin() as mirror, scripted_origin(fail) as registry:
+        mirror.add_random(3 * MIB)
         mirror.script(digest, Behaviour(stall=MIB))
-        config = _through(mirror, tmp_path, registry.url if is_reachable else "http://127.0.0.1:1")
+        url = "http://127.0.0.1:1" if fault == "unreachable" else registry.url
+        config = _through(mirror, tmp_path, url)
+        async with eagle_node(tmp_path / "node", config, "--registry-timeout=2") as node:
+            await asyncio.wait_for(pull_blob(node, digest), 60)
+
+
+async def test_two_mirrors_that_have_stalled_take_turns(tmp_path: Path) -> None:
+    async with scripted_origin() as broken, scripted_origin() as second:
+        (digest,) = {each.add_random(3 * MIB) for each in (broken, second)}
+        broken.always(digest, Behaviour(cut=0))
+        second.script(digest, Behaviour(stall=MIB))
+        config = _through(broken, tmp_path)
+        with (tmp_path / "node.toml").open("a") as file:
+            file.write(f'[[registry.mirror]]\nurl = "{second.url}"\n')
         async with eagle_node(tmp_path / "node", config, "--registry-timeout=2") as node:
             await pull_blob(node, digest)
 
