@@ -373,9 +373,15 @@ class CachedImages(Struct, frozen=True):
     """The node count of each image, and when it expires."""
 
     async def rows(self, text: str) -> schema.Images:
-        """Images with at least one cached blob, the latest first. Signatures only if pinned."""
+        """Images with at least one cached blob, the latest first.
+
+        Tags of signatures are listed only if pinned or searched for: an image may have one too.
+        """
         found = [each for each in self._present() if text.lower() in each.name.lower()]
-        found = [each for each in found if not is_attachment(each.name) or self._is_pinned(each)]
+        if "sha256-" not in text.lower():
+            found = [
+                each for each in found if not is_attachment(each.name) or self._is_pinned(each)
+            ]
         with suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(_COUNT_TIMEOUT_S):
                 for image in sorted(found, key=self._count_expires_at):

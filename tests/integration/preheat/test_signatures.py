@@ -106,7 +106,7 @@ async def test_a_kept_signature_outlasts_other_pulls_in_an_outage(here: Site[Ori
         await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
 
 
-async def test_a_signature_is_listed_as_an_image_only_if_pinned(
+async def test_a_signature_is_listed_as_an_image_only_if_pinned_or_searched_for(
     here: Site[Origin],
 ) -> None:
     node = await here.node("a")
@@ -122,5 +122,6 @@ async def test_a_signature_is_listed_as_an_image_only_if_pinned(
     )
     await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
     assert await listed() == {APP}
+    assert signature in (await run([*images, "--json", signature])).stdout
     await run([*images, "--pin", signature])
     assert await listed() == {APP, signature}
