@@ -42,7 +42,7 @@ _MAX_INTERVAL_S = 60.0
 """Maximum interval. Until a longer TTL ends, c-ares or a DNS server may answer from its cache."""
 MDNS_SERVICE = "_eagle-node._udp.local."
 _MDNS_TTL_S = 120
-"""The TTL of all records (RFC 6762 section 10). A killed node is forgotten after it."""
+"""The TTL of all records (RFC 6762 section 10). zeroconf keeps a killed node's name for 1125 s."""
 _BROWSE_S = 15.0
 """A browser of zeroconf 0.154 asks within this time, and later only for the nodes that it knows."""
 _REQUEST_MS = 3000
