@@ -14,7 +14,7 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from ipaddress import ip_address
-from itertools import islice
+from itertools import count, islice
 from typing import TYPE_CHECKING, Self
 
 from msgspec import Struct
@@ -245,19 +245,25 @@ class Mdns:
         await self._browser.async_cancel()
         await self._zeroconf.async_close()
 
-    async def query_for_group(self) -> None:
+    async def query_in_turn(self, turn: int) -> None:
         """Ask again, because a link may have been blocked so far.
 
-        Of the nodes that know each other, only the one with the lowest name asks.
+        Nodes that know each other take turns, so a group of any size asks about as often as one.
         """
-        if all(self._name < other for other in self._nodes):
+        rank = sum(other < self._name for other in self._nodes)
+        if turn % (len(self._nodes) + 1) == rank:
             await self._browser.async_cancel()
             self._browse()
 
     def _browse(self) -> None:
         from zeroconf.asyncio import AsyncServiceBrowser
 
-        self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, MDNS_SERVICE, [self._changed])
+        # The constructor reports all cached names again. Those of killed nodes would use up
+        # `_MAX_QUERIES`, so the handler is added afterwards.
+        self._browser = AsyncServiceBrowser(
+            self._zeroconf.zeroconf, MDNS_SERVICE, [lambda **_: None]
+        )
+        self._browser.service_state_changed.register_handler(self._changed)
 
     def _changed(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
@@ -268,10 +274,7 @@ class Mdns:
             return
         if state_change is ServiceStateChange.Removed:
             self._set(name, frozenset())
-            return
-        # A new browser reports all cached names as added.
-        is_known = state_change is ServiceStateChange.Added and name in self._nodes
-        if not is_known and len(self._tasks) < _MAX_QUERIES:
+        elif len(self._tasks) < _MAX_QUERIES:
             self._tasks.spawn(self._ask(name), name=f"mDNS details of {name}")
 
     async def _ask(self, name: str) -> None:
@@ -393,9 +396,9 @@ class Discovery:
                 async with Mdns(self._own, lambda found: self._set(target, found)) as mdns:
                     self._record(target, "")
                     pause_s = _BROWSE_S
-                    while True:
+                    for turn in count():
                         await asyncio.sleep(pause_s)
-                        await mdns.query_for_group()
+                        await mdns.query_in_turn(turn)
                         pause_s = min(2 * pause_s, _MAX_INTERVAL_S)
             except Unavailable as error:
                 self._record(target, str(error))

@@ -51,7 +51,7 @@ async def test_nodes_of_a_cluster_find_each_other(tmp_path: Path) -> None:
 
 
 async def test_concurrent_mdns_queries_are_limited() -> None:
-    """One packet announces more nodes than the limit."""
+    """One packet announces more nodes than the limit. None answers, and none is asked again."""
     packet = DNSOutgoing(0x8400)
     for number in range(300):
         pointer = DNSPointer(MDNS_SERVICE, 12, 1, 4500, f"n{number}.{MDNS_SERVICE}")
@@ -61,12 +61,15 @@ async def test_concurrent_mdns_queries_are_limited() -> None:
         return sum(each.get_name().startswith("mDNS details") for each in asyncio.all_tasks())
 
     own = LocalNode(NodeId("1" * 32), "ours", Address("127.0.0.1", 14301), "")
-    async with Mdns(own, lambda _: None):
+    async with Mdns(own, lambda _: None) as mdns:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, bytes([127, 0, 0, 1]))
             for data in packet.packets():
                 sender.sendto(data, ("224.0.0.251", 5353))
         assert await until(queries) <= 64
+        await until(lambda: not queries())
+        await mdns.query_in_turn(0)
+        assert not queries()
 
 
 async def test_a_node_whose_link_comes_up_late_finds_the_others(tmp_path: Path) -> None:
@@ -92,5 +95,7 @@ async def test_two_groups_find_each_other_when_the_link_between_them_comes_up(
         for host, other in ((a, b), (b, a), (c, d), (d, c)):
             await until_known(nodes[host], other)
         await asyncio.sleep(15)
+        for host in (a, c):  # whose turn is first
+            await nodes[host].kill()
         await net.heal("zone:two")
-        await until_known(nodes[a], b, c, d)
+        await until(lambda: d.address in nodes[b].log(), timeout=60)
