@@ -185,12 +185,16 @@ class Keeper:
         self._cache.space.protect([*blobs, *signatures])
 
     async def _refresh(self, item: _Item) -> None:
-        """Resolve the name, download what is missing, and renew the permissions of the rest."""
+        """Resolve the name, download what is missing, and renew the permissions.
+
+        The entry counts as kept only afterwards: in an outage, a blob without one is not served.
+        """
         resolve = self._resolve_model if is_model(item.name) else self._resolve_image
         try:
             resolved = await resolve(item)
             await self._download(item, resolved)
             await self._cache_signatures(item, resolved)
+            await self._manifests.authorizations.renew(resolved.blobs, resolved.credentials)
         except EagleError as error:
             text = str(error)[:_MAX_ERROR]
             if text != item.error:
@@ -202,7 +206,6 @@ class Keeper:
                 item.files.clear()
             item.due = monotonic() + item.retry_s
             item.retry_s = min(2 * item.retry_s, _MAX_RETRY_S)
-            return
         else:
             item.error = ""
             item.files.clear()
@@ -213,7 +216,6 @@ class Keeper:
             if item.former and (item.error or self._is_here(item)):
                 item.former = ()  # they may be what leaves no room
             self._protect()
-        await self._manifests.authorizations.renew(resolved.blobs, resolved.credentials)
 
     async def _download(self, item: _Item, resolved: _Resolved) -> None:
         blobs = list(resolved.blobs.values())
@@ -241,6 +243,7 @@ class Keeper:
             self._manifests, self._manager, resolved.image, resolved.manifests, resolved.credentials
         )
         item.signatures |= frozenset(found)  # a failure must not free those that are here
+        self._protect()
 
     async def _resolve_model(self, item: _Item) -> _Resolved:
         model = parse_model(item.name)

@@ -56,6 +56,8 @@ class Behaviour:
     """Sent with every answer."""
     redirect: str = ""
     """Base URL of the server to redirect to, by a 307."""
+    delay_s: float = 0.0
+    """Wait so long before the answer, also to a HEAD."""
 
 
 @dataclass(slots=True)
@@ -172,6 +174,8 @@ class Origin:
         behaviour = self._always[name]
         if request.method == "GET" and self._next[name]:
             behaviour = self._next[name].popleft()
+        if behaviour.delay_s:
+            await asyncio.sleep(behaviour.delay_s)
         if behaviour.status != 200:
             return web.Response(status=behaviour.status, headers=behaviour.headers)
         if behaviour.redirect:

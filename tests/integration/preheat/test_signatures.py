@@ -72,7 +72,9 @@ async def begin_outage(registry: Origin, node: Node) -> None:
 async def test_an_image_with_a_refused_signature_pulls_in_an_outage(
     here: Site[Origin], way: str, refused: str, status: int
 ) -> None:
+    """The refusal revokes the layer's permission. The registry is slow to give it again."""
     here.registry.always(refused, Behaviour(status=status))
+    here.registry.always(digest_of(IMAGE.blobs[0]), Behaviour(delay_s=1.0))
     if way == "keep":
         node = await here.node("a", f"--keep={APP}")
         await until_kept(node)
