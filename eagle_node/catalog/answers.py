@@ -249,18 +249,22 @@ async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None
     if (imported := revisions.get(route.reference.revision)) is None:
         return None
     content = imported.content
+    parameters = query.path.partition("?")[2]
     document: object
     match route:
         case FileRoute(path=path):
             document = FileInfo(content.commit, _hub_file(content, path))
         case ApiRoute(what="" | "revision"):
-            document = _revision(route.reference, content)
+            document = _revision(route.reference, content, with_hashes=_is_set(parameters, "blobs"))
         case ApiRoute(what="refs"):
             document = _refs(revisions)
         case ApiRoute(what="auth-check"):
             document = {}
         case ApiRoute(what="tree"):
-            document = _tree(content, route.path, query.path.partition("?")[2])
+            document = _tree(content, route.path, is_recursive=_is_set(parameters, "recursive"))
+        case ApiRoute(what="treesize"):
+            below = _tree(content, route.path, is_recursive=True)
+            document = {"path": f"/{route.path}", "size": sum(each["size"] for each in below)}
         case ApiRoute(what="paths-info"):
             paths = paths_in(query.body)
             document = [entry for path, entry in _entries(content).items() if path in paths]
@@ -270,14 +274,26 @@ async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None
     return await Page(body).pack() if query.is_page else _document(body)
 
 
+def _is_set(parameters: str, name: str) -> bool:
+    return parse_qs(parameters).get(name, [""])[0].lower() in ("true", "1")
+
+
 def _hub_file(content: Content, path: str) -> HubFile | None:
     if (digest := content.files.get(path)) is None:
         return None
     return HubFile(path=path, size=content.blobs[digest], etag=digest_hex(digest))
 
 
-def _revision(model: HubReference, content: Content) -> dict[str, Any]:
-    sizes = {path: content.blobs[digest] for path, digest in content.files.items()}
+def _revision(model: HubReference, content: Content, *, with_hashes: bool) -> dict[str, Any]:
+    siblings = []
+    for path, digest in content.files.items():
+        size = content.blobs[digest]
+        sibling: dict[str, Any] = {"rfilename": path, "size": size}
+        if with_hashes:
+            git_id, pointer_size = _lfs_pointer(digest, size)
+            lfs = {"sha256": digest_hex(digest), "size": size, "pointerSize": pointer_size}
+            sibling |= {"blobId": git_id, "lfs": lfs}
+        siblings.append(sibling)
     return {
         "id": model.repository.name,
         "sha": content.commit,
@@ -285,7 +301,7 @@ def _revision(model: HubReference, content: Content) -> dict[str, Any]:
         "gated": False,
         "disabled": False,
         "tags": [],
-        "siblings": [{"rfilename": path, "size": size} for path, size in sizes.items()],
+        "siblings": siblings,
     }
 
 
@@ -298,8 +314,7 @@ def _refs(revisions: _ByReference) -> dict[str, Any]:
     return {"branches": branches, "tags": [], "converts": []}
 
 
-def _tree(content: Content, directory: str, parameters: str) -> list[dict[str, Any]]:
-    is_recursive = parse_qs(parameters).get("recursive", [""])[0].lower() in ("true", "1")
+def _tree(content: Content, directory: str, *, is_recursive: bool) -> list[dict[str, Any]]:
     prefix = f"{directory}/" if directory else ""
     below = [
         entry
@@ -320,13 +335,18 @@ def _entries(content: Content) -> dict[str, dict[str, Any]]:
             oid = hashlib.sha256(f"{content.commit}/{parent}".encode()).hexdigest()[:40]
             entries[parent] = {"type": "directory", "oid": oid, "size": 0, "path": parent}
         size = content.blobs[digest]
-        pointer = f"version https://git-lfs.github.com/spec/v1\noid {digest}\nsize {size}\n"
-        git_hash = GitBlob("", len(pointer)).new_hash()
-        git_hash.update(pointer.encode())
-        lfs = {"oid": digest_hex(digest), "size": size, "pointerSize": len(pointer)}
-        oid = git_hash.hexdigest()
+        oid, pointer_size = _lfs_pointer(digest, size)
+        lfs = {"oid": digest_hex(digest), "size": size, "pointerSize": pointer_size}
         entries[path] = {"type": "file", "oid": oid, "size": size, "lfs": lfs, "path": path}
     return entries
+
+
+def _lfs_pointer(digest: Digest, size: int) -> tuple[str, int]:
+    """The id and the size of the pointer that git would have for this file."""
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid {digest}\nsize {size}\n"
+    git_hash = GitBlob("", len(pointer)).new_hash()
+    git_hash.update(pointer.encode())
+    return git_hash.hexdigest(), len(pointer)
 
 
 class ImportedUpstream(Struct, frozen=True):

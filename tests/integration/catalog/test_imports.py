@@ -217,6 +217,22 @@ async def test_a_model_keeps_its_commit_and_opens_no_other_one(
         assert list(await holders(node)) == ["hf://acme/copy", "hf://acme/model"]
 
 
+async def test_a_model_tells_its_hashes_and_its_size(tmp_path: Path, node: Node) -> None:
+    """model-mirror takes its hashes from the revision. hubdl compares its list with the size."""
+    write(tmp_path / "model" / "config.json", "{}")
+    write(tmp_path / "model" / "sub" / "weights", "12345")
+    await imported(node, tmp_path / "model", "hf://acme/model")
+    api = f"{node.proxy_url}/hf/api/models/acme/model"
+    [listed] = (await http.get(f"{api}/tree/main/sub")).json()
+    lfs = {"sha256": listed["lfs"].pop("oid"), **listed["lfs"]}
+    assert f"sha256:{lfs['sha256']}" == digest_of(b"12345")
+    expected = {"rfilename": "sub/weights", "size": 5, "blobId": listed["oid"], "lfs": lfs}
+    for url in (f"{api}?blobs=true", f"{api}/revision/main?blobs=True"):
+        assert expected in (await http.get(url)).json()["siblings"]
+    assert (await http.get(f"{api}/treesize/main")).json()["size"] == 7
+    assert (await http.get(f"{api}/treesize/main/sub")).json()["size"] == 5
+
+
 async def test_a_node_without_room_is_skipped_and_too_few_replicas_are_an_error(
     tmp_path: Path, member: tuple[str, ...]
 ) -> None:
