@@ -9,7 +9,7 @@ from eagle_node.api.events import EventLog
 from eagle_node.api.schema import Event
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.cluster.cluster import Cluster
-from eagle_node.cluster.lease_store import VIP, LeaseStatus
+from eagle_node.cluster.lease_store import LeaseStatus
 from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.swim.members import Change, MemberGone, MemberJoined, MemberUpdated
 from eagle_node.cluster.swim.messages import MAX_MEMBERS, Member, MemberState, NodeMetadata
@@ -42,7 +42,7 @@ class ClusterReport:
         known = {**self._cluster.departed(), **self._cluster.members()}
         members = [self._member(each, state) for each in known.values()]
         members = [replace(m, roles=own.roles) if m.id == own.id else m for m in members]
-        vip_holder = next((each.holder for each in state.leases if each.name == VIP), None)
+        vip_holder = self._cluster.vip_holder
         return schema.ClusterStatus(
             name=self._config.cluster,
             leader=state.leader,

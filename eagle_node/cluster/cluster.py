@@ -388,6 +388,16 @@ class Cluster:
         return self._vip is not None and self._vip.is_link_down
 
     @property
+    def vip_holder(self) -> NodeId | None:
+        """The holder of the virtual IP's lease. This node counts only if it serves the address."""
+        leases = self._leases.state.leases if self._leases is not None else ()
+        holder = next((each.holder for each in leases if each.name == VIP), None)
+        is_reachable_here = self._vip is not None and self._vip.is_reachable
+        if holder == self._node_id and not is_reachable_here:
+            return None
+        return holder
+
+    @property
     def duplicates(self) -> Set[Address]:
         """Where other processes with this node's id have answered."""
         return self._membership.duplicates

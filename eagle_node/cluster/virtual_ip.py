@@ -159,6 +159,11 @@ class VirtualIp:
         """Whether no client could reach the address here. The kernel would add it all the same."""
         return is_link_down(self._interface.name)
 
+    @property
+    def is_reachable(self) -> bool:
+        """Whether this node has taken the address, and its link is up."""
+        return self._is_taken and not self.is_link_down
+
     def problems(self) -> list[Finding]:
         """What keeps the address from this node."""
         if self.is_link_down:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -61,6 +62,40 @@ async def test_a_holder_that_cannot_add_the_address_says_so(tmp_path: Path) -> N
             await net["other"].ip(f"address del {VIP}/16 dev eth0")
             await node.until_status(lambda status: VIP not in str(status["problems"]))
             assert await has(net["a"], VIP)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "device",
+    [
+        ("link add top type bridge", "link set eth1 master top"),
+        ("link add top link eth1 type macvlan",),
+    ],
+    ids=["bridge", "macvlan"],
+)
+async def test_a_lone_node_is_the_holder_only_while_it_has_a_carrier(
+    tmp_path: Path, device: tuple[str, ...]
+) -> None:
+    """It has the lease all the time. The carrier is that of the link below its interface."""
+    flags = (f"--vip={SECOND_VIP}@top", DEFAULT_PORT, UNMEASURED)
+
+    def is_leased(status: dict[str, Any]) -> bool:
+        return any(each["name"] == "vip" and each["holder"] for each in status["cluster"]["leases"])
+
+    async with network(["a"]) as net:
+        host = net["a"]
+        await host.ip("link add eth1 up type veth peer name port", *device, "link set top up")
+        await until_value(lambda: host.ip("link show top"), lambda link: "NO-CARRIER" in link)
+        async with eagle_node(tmp_path, *flags, on=host) as node:
+            status = await node.until_status(is_leased)
+            assert status["cluster"]["vip"]["holder"] is None
+            assert not await has(host, SECOND_VIP)
+            await host.ip("link set port up")
+            await node.until_status(lambda now: now["cluster"]["vip"]["holder"])
+            await until(lambda: has(host, SECOND_VIP))
+            await host.ip("link set port down")
+            await node.until_status(lambda now: "top is down" in str(now["problems"]))
+            assert (await node.status())["cluster"]["vip"]["holder"] is None
 
 
 async def test_the_address_returns_to_an_interface_that_was_made_again(tmp_path: Path) -> None:
