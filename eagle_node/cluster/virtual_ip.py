@@ -63,6 +63,10 @@ _MAX_LABEL = 15
 """IFNAMSIZ without its final NUL."""
 
 
+class _LeaseEnds(Unavailable):
+    """Too little of the lease is left for the address. A renewal may follow, or the lease's end."""
+
+
 class Interface(Struct, frozen=True):
     """An Ethernet interface of this host."""
 
@@ -182,13 +186,13 @@ class VirtualIp:
             if (lease := store.held().get(VIP)) is not None:
                 try:
                     await self.acquire(lease)
+                except _LeaseEnds as error:
+                    log.debug("%s", error)
                 except Unavailable as error:
                     if not self._error:
                         log.warning("cannot add the virtual IP: %s", error)
                     self._error = str(error)
-                    # A lease with less than a second left is no fault: retry after its renewal.
-                    if lease.until - uptime() >= 1:
-                        pause_s = _RETRY_S
+                    pause_s = _RETRY_S
                 else:
                     if self._error:
                         log.info("added the virtual IP after a retry")
@@ -256,7 +260,7 @@ class VirtualIp:
         if self.is_link_down:  # no holder would hear the probes
             raise Unavailable(f"{name} is down")
         deadline = uptime() + CONFLICT_GRACE_S
-        while uptime() < self._valid_until and (mac := await arp.find_holder(name, ip)):
+        while mac := await arp.find_holder(name, ip):  # also if the lease ends sooner
             if uptime() >= deadline:
                 raise Unavailable(
                     f"{mac.hex(':')} on {name} answers for {ip}; unless that is a node whose "
@@ -281,7 +285,7 @@ class VirtualIp:
         interface = self._interface
         now = uptime()
         if (lifetime_s := int(self._valid_until - now)) < 1:
-            raise Unavailable(f"the lease of {vip.ip} is over, or ends in less than a second")
+            raise _LeaseEnds(f"the lease of {vip.ip} is over, or ends in less than a second")
         # An existing prefix route must not be removed with the virtual IP.
         flags = _NODAD | (_NOPREFIXROUTE if interface.reaches(vip) else 0)
         options: dict[str, object] = {"flags": flags, "preferred": 0, "valid": lifetime_s}
@@ -295,7 +299,7 @@ class VirtualIp:
             raise Unavailable(f"cannot add {vip.ip}/{vip.length} to {interface.name}: {reason}")
         if uptime() + lifetime_s > self._valid_until + NETLINK_TIMEOUT_S:
             await self._withdraw()
-            raise Unavailable(f"the lease of {vip.ip} ended while it was added; removed again")
+            raise _LeaseEnds(f"the lease of {vip.ip} ended while it was added; removed again")
 
     def _start_announcing(self) -> None:
         self._stop_announcing()

@@ -98,6 +98,19 @@ async def test_a_lone_node_is_the_holder_only_while_it_has_a_carrier(
             assert (await node.status())["cluster"]["vip"]["holder"] is None
 
 
+@pytest.mark.slow
+async def test_the_end_of_the_lease_is_no_failure_to_add_the_address(tmp_path: Path) -> None:
+    async with fleet(tmp_path, 3, *FLAGS) as nodes:
+        await nodes.until_voters(3)
+        holder = await nodes.named(lambda now: now["cluster"]["vip"]["holder"] == now["node"]["id"])
+        await holder.until_logged("took virtual IP")
+        for other in nodes.nodes.values():
+            if other is not holder:
+                await other.kill()
+        await holder.until_logged("released virtual IP")
+        assert "cannot add the virtual IP: the lease" not in holder.log()
+
+
 async def test_the_address_returns_to_an_interface_that_was_made_again(tmp_path: Path) -> None:
     """A restart of the host's network does that to VLANs, bonds and bridges."""
     async with network(["a"]) as net:

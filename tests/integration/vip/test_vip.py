@@ -143,6 +143,7 @@ async def test_an_address_in_use_is_not_taken(hosts: Hosts, vip: str) -> None:
     """The error names the other host's MAC. That host neither removes nor uses the address.
 
     The error comes only after the kernel of a previous holder would have removed the address.
+    Each lease ends sooner, as most do in a cluster.
     """
     host, other, _ = hosts
     await other.ip(f"address add {vip} dev eth0 nodad")
@@ -150,7 +151,7 @@ async def test_an_address_in_use_is_not_taken(hosts: Hosts, vip: str) -> None:
         f"{await mac(other)} on eth0 answers for {ip_interface(vip).ip}",
         time.monotonic(),
     )
-    async with holder(host, vip, logs=reported):
+    async with holder(host, vip, "1.5", logs=reported):
         assert time.monotonic() - began > MAX_REMOVAL_DELAY_S
         assert not await has(host, vip)
     assert "choose an address that belongs to no host" in await refusal(other, vip)
