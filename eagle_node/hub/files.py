@@ -161,7 +161,7 @@ class FileSender(Struct, frozen=True):
             try:
                 part = resolve_range(header, size)
             except Unsatisfiable:
-                return _unsatisfiable(found)
+                return range_not_satisfiable(found)
             response = web.StreamResponse(status=206 if part else 200, headers=headers)
             wanted = part or ByteRange(0, size)
             response.content_length = wanted.length
@@ -284,7 +284,7 @@ class _SteadyBody:
             self._has_written = True
 
 
-def _unsatisfiable(found: ModelFile) -> web.Response:
+def range_not_satisfiable(found: ModelFile) -> web.Response:
     """No failure of a pull: a client that resumes a complete file asks for such a range."""
     size = found.file.size
     error = {"error": f"{found.file.path} has {size} bytes, none in this range"}

@@ -35,7 +35,7 @@ from eagle_node.common.ranges import (
 )
 from eagle_node.common.tasks import TaskSet, wait_for_event
 from eagle_node.hub.documents import HubFile
-from eagle_node.hub.files import FileSender, send
+from eagle_node.hub.files import FileSender, range_not_satisfiable, send
 from eagle_node.hub.models import HubClient, ModelFile, Snapshot
 from eagle_node.hub.names import HubReference
 from eagle_node.hub.ranges import Write
@@ -127,7 +127,7 @@ class XetServer:
         try:
             wanted = resolve_range(request.headers.get(hdrs.RANGE), size) or ByteRange(0, size)
         except Unsatisfiable:
-            return web.Response(status=416)
+            return range_not_satisfiable(session.found)
         url = f"{mirror}{PATH}/terms/{ticket}"
         return web.json_response(_reconstruction(session, wanted, url, int(route["version"])))
 
@@ -160,7 +160,7 @@ class XetServer:
         found = session.found
         wanted = _term_range(index, found.file.size)
         if wanted.start >= found.file.size:
-            return web.Response(status=416)
+            return web.Response(status=404)
         if session.keeping_open is None or session.keeping_open.done():
             session.keeping_open = self._tasks.spawn(self._keep_open(session), name="xet session")
         length = _stored_length(wanted)

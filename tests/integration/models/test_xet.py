@@ -46,6 +46,25 @@ async def test_a_host_that_has_used_the_hub_directly_shares_too(tmp_path: Path, 
             ).status == 401
 
 
+async def test_a_range_beyond_the_file_gets_its_size_and_a_term_beyond_it_is_absent(
+    tmp_path: Path,
+) -> None:
+    """A 416 needs ``Content-Range`` (RFC 9110 section 15.5.17)."""
+    async with mirrors(tmp_path, 1) as here:
+        hub, (node,) = here.hub, here.nodes
+        token = await http.get_json(f"{node.proxy_url}/hf/api/models/{MODEL}/xet-read-token/main")
+        file = hub.repositories[MODEL].commits[hub.repositories[MODEL].branches["main"]][WEIGHTS]
+        url = f"{token['casUrl']}/v1/reconstructions/{file.xet_hash}"
+        login = {"Authorization": f"Bearer {token['accessToken']}"}
+        size = len(FILES[WEIGHTS])
+        beyond = await http.get(url, headers=login | {"Range": f"bytes={size}-"})
+        assert beyond.status == 416
+        assert beyond.headers.get("Content-Range") == f"bytes */{size}"
+        (first,), *_ = (await http.get_json(url, headers=login))["fetch_info"].values()
+        terms = first["url"].rpartition("/")[0]
+        assert (await http.get(f"{terms}/999")).status == 404
+
+
 async def test_status_names_a_model_whose_xet_download_goes_past_the_node(tmp_path: Path) -> None:
     async with mirrors(tmp_path, 1) as here:
         (node,) = here.nodes
