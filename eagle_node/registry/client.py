@@ -48,7 +48,7 @@ from eagle_node.registry.endpoints import (
 )
 from eagle_node.registry.files import FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
-from eagle_node.registry.names import READ_METHODS, BlobRef, Repository
+from eagle_node.registry.names import READ_METHODS, REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.redirects import check_redirect
 from eagle_node.registry.responses import (
     MAX_ERROR_BODY,
@@ -610,7 +610,14 @@ class RegistryClient(RegistryApi):
             read.reply = reply
             with closing(reply):
                 status = 307 if reply.was_redirected else reply.status
-                self.health.answered(registry, effective, status, reply.headers, request.quota)
+                self.health.answered(
+                    registry,
+                    effective,
+                    status,
+                    reply.headers,
+                    request.quota,
+                    is_optional=_is_signature_lookup(request),
+                )
                 yield reply
         finally:
             self._reads.discard(read)
@@ -655,6 +662,11 @@ class RegistryClient(RegistryApi):
             return await self._pings.run(ping.endpoint.name, status) == reply.status
         except Unavailable:
             return False
+
+
+def _is_signature_lookup(request: RegistryRequest) -> bool:
+    """Whether it asks for signatures as a preheat does. A runtime that needs them sends a GET."""
+    return request.method == "HEAD" and REFERRERS_TAG.fullmatch(request.url.name) is not None
 
 
 def _is_same_resource(reply: Reply, resource: Resource) -> bool:

@@ -105,8 +105,13 @@ class RegistryHealth:
         status: int,
         headers: Mapping[str, str],
         quota: str = "",
+        *,
+        is_optional: bool = False,
     ) -> None:
-        """Record a response. 429 and 5xx count as failures; 429 and 503 may start a rate limit."""
+        """Record a response. 429 and 5xx count as failures; 429 and 503 may start a rate limit.
+
+        A 5xx is no failure of the registry if the request ``is_optional``: no pull needs it.
+        """
         self.heard(registry)
         reason = f"registry {registry} answers {status}"
         if status < 400:
@@ -117,7 +122,8 @@ class RegistryHealth:
         if status < 500 and status != 429:
             self._failing.pop(registry, None)
             return
-        self._record_failure(registry, reason)
+        if status == 429 or not is_optional:
+            self._record_failure(registry, reason)
         message = f"registry {registry} answered {status}"
         if status == 429:
             denial = Denied(message, status=429, code="TOOMANYREQUESTS")

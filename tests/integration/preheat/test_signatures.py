@@ -22,7 +22,7 @@ from tests.support import MIB, http
 from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import run
-from tests.support.pulls import REPOSITORY, blob_url, manifest_url
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob
 from tests.support.site import Site, scripted_site
 from tests.support.waiting import until
 
@@ -54,6 +54,10 @@ async def here(tmp_path: Path) -> AsyncIterator[Site[Origin]]:
 
 async def until_kept(node: Node) -> None:
     await node.until_status(lambda now: [each["state"] for each in now["kept"]] == ["kept"])
+
+
+async def listed(node: Node) -> set[str]:
+    return {each["image"] for each in (await node.api("/v1/images"))["images"]}
 
 
 async def begin_outage(registry: Origin, node: Node) -> None:
@@ -108,22 +112,33 @@ async def test_a_kept_signature_outlasts_other_pulls_in_an_outage(here: Site[Ori
         await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
 
 
+async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(
+    here: Site[Origin],
+) -> None:
+    """The layers are cached, so no later response ends a failure of the registry."""
+    node = await here.node("a")
+    for blob in IMAGE.blobs:
+        await pull_blob(node, digest_of(blob))
+    here.registry.always(signature_tag(INDEX), Behaviour(status=500))
+    await run([*EAGLE_NODE, "preheat", APP, "--api", node.api_url])
+    await node.until_logged("its signatures may be missing")
+    assert not (await node.status())["registries"]["unavailable"]
+    await http.get(manifest_url(node, signature_tag(INDEX)))
+    assert "answers 500" in str((await node.status())["problems"])
+
+
 async def test_a_signature_is_listed_as_an_image_only_if_pinned_or_searched_for(
     here: Site[Origin],
 ) -> None:
     node = await here.node("a")
     signature = f"{NAME}/{REPOSITORY}:{signature_tag(IMAGE)}"
     images = [*EAGLE_NODE, "images", "--api", node.api_url]
-
-    async def listed() -> set[str]:
-        return {each["image"] for each in (await node.api("/v1/images"))["images"]}
-
     await run([*EAGLE_NODE, "preheat", APP, "--api", node.api_url])
     await http.get(
         manifest_url(node, signature_tag(IMAGE)), headers={"Accept": ", ".join(MANIFESTS)}
     )
     await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
-    assert await listed() == {APP}
+    assert await listed(node) == {APP}
     assert signature in (await run([*images, "--json", signature])).stdout
     await run([*images, "--pin", signature])
-    assert await listed() == {APP, signature}
+    assert await listed(node) == {APP, signature}
