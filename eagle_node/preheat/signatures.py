@@ -47,7 +47,9 @@ async def cache_signatures(
     try:
         async with clock.timeout(MAX_SILENCE_S):
             for subject in subjects:
-                blobs += await _signature_blobs(manifests, image.repository, subject, credentials)
+                blobs += await _signature_blobs(
+                    manifests, manager, image.repository, subject, credentials
+                )
             for blob in blobs:
                 await manager.fetch(blob, credentials)
             await manifests.authorizations.renew(blobs, credentials)
@@ -61,7 +63,11 @@ async def cache_signatures(
 
 
 async def _signature_blobs(
-    manifests: ManifestCache, repository: Repository, subject: Digest, credentials: Credentials
+    manifests: ManifestCache,
+    manager: DownloadManager,
+    repository: Repository,
+    subject: Digest,
+    credentials: Credentials,
 ) -> list[BlobRef]:
     """HEAD comes first: most images have no signature, and pull limits count only GETs."""
     tag = Tag(f"sha256-{digest_hex(subject)}.sig")
@@ -74,7 +80,22 @@ async def _signature_blobs(
             return []
         raise
     manifest = await manifests.get(replace(head, method="GET"))
-    blobs = manifest_content(manifest.body).blobs
-    if sum(blob.size for blob in blobs) > _MAX_BYTES:
-        return []
-    return [BlobRef(repository, blob.digest) for blob in blobs]
+    blobs = []
+    total_bytes = 0
+    for named in manifest_content(manifest.body).blobs:
+        blob = BlobRef(repository, named.digest)
+        size = await _real_size(manager, blob, credentials)
+        total_bytes += named.size if size is None else size
+        if total_bytes > _MAX_BYTES:
+            return []
+        blobs.append(blob)
+    return blobs
+
+
+async def _real_size(
+    manager: DownloadManager, blob: BlobRef, credentials: Credentials
+) -> int | None:
+    """The size in the cache, else at the registry. Whoever pushes a manifest can name any size."""
+    if blob.digest in manager.cache:
+        return manager.cache.size(blob.digest)
+    return await manager.size(blob, credentials)

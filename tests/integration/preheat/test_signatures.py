@@ -127,6 +127,16 @@ async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(
     assert "answers 500" in str((await node.status())["problems"])
 
 
+async def test_a_signature_that_is_larger_than_it_says_is_not_fetched(here: Site[Origin]) -> None:
+    large = here.registry.add_random(5 * MIB)
+    body = ATTACHMENT.body.replace(digest_of(PAYLOAD).encode(), large.encode())
+    here.registry.add_manifest(signature_tag(IMAGE), body)
+    here.registry.always(signature_tag(IMAGE), Behaviour())
+    await until_kept(await here.node("a", f"--keep={APP}"))
+    assert here.registry.gets(signature_tag(IMAGE))
+    assert not here.registry.gets(large)
+
+
 async def test_a_signature_is_listed_as_an_image_only_if_pinned_or_searched_for(
     here: Site[Origin],
 ) -> None:
