@@ -257,8 +257,7 @@ class VirtualIp:
         """Raise `Unavailable` if another host still has the address after `CONFLICT_GRACE_S`."""
         ip = self._vip.ip
         name = self._interface.name
-        if self.is_link_down:  # no holder would hear the probes
-            raise Unavailable(f"{name} is down")
+        self._require_link()
         deadline = uptime() + CONFLICT_GRACE_S
         while mac := await arp.find_holder(name, ip):  # also if the lease ends sooner
             if uptime() >= deadline:
@@ -266,6 +265,7 @@ class VirtualIp:
                     f"{mac.hex(':')} on {name} answers for {ip}; unless that is a node whose "
                     "cluster will merge with this one, remove it there or choose another --vip"
                 )
+        self._require_link()
         await self._put()
         self._is_taken = True
         log.info("took virtual IP %s on %s (epoch %d)", ip, name, epoch)
@@ -275,6 +275,11 @@ class VirtualIp:
         self._expiring = self._tasks.spawn(self._expire(), name=task_name, essential=True)
         self._start_announcing()
         self._on_change()
+
+    def _require_link(self) -> None:
+        """Probes prove nothing unless the link is up before and after them."""
+        if self.is_link_down:
+            raise Unavailable(f"{self._interface.name} is down")
 
     async def _put(self) -> None:
         """Add the address or renew its lifetime: whole seconds, never beyond the lease."""

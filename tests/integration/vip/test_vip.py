@@ -195,6 +195,24 @@ async def test_a_host_without_carrier_leaves_the_address_to_its_holder(vip: str)
             assert await has(higher, vip)
 
 
+async def test_a_host_that_loses_its_carrier_while_it_probes_does_not_take_the_address(
+    vip: str,
+) -> None:
+    async with network(["host", "other"]) as net:
+        host, other = net.hosts
+        await net.add_ipv6()
+        await other.ip(f"address add {vip} dev eth0 nodad")
+        async with holder(host, vip, logs="on eth0 answers") as process:
+            packet_sockets = Path(f"/proc/{process.pid}/net/packet")
+            await until(lambda: packet_sockets.read_text().splitlines()[1:], what="a probe")
+            process.signal(signal.SIGSTOP)
+            await net.cut("host")
+            await until_value(lambda: host.ip("link show eth0"), lambda link: "state DOWN" in link)
+            process.signal(signal.SIGCONT)
+            await until(lambda: "eth0 is down" in process.log() or "took" in process.log())
+            assert "took" not in process.log()
+
+
 async def test_the_holder_keeps_the_address_beside_a_router_with_proxy_arp(vip: str) -> None:
     """A router of another subnet, with a lower MAC, answers no probe but each ARP announcement."""
     async with network(["router", "host"]) as net:
