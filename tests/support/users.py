@@ -61,7 +61,8 @@ def _main(uid: str, *argv: str) -> None:
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
         raise OSError(ctypes.get_errno(), "no mount namespace")
     _mount("", Path("/"), flags=_MS_PRIVATE_TREE)
-    _show([Path(each).resolve() for each in (sys.base_prefix, sys.prefix, ROOT)])
+    project = [str(each) for each in ROOT.iterdir() if each.is_dir()]  # ROOT may be closed too
+    _show([Path(each).resolve() for each in (sys.base_prefix, sys.prefix, *project)])
     os.chdir("/")
     user = (f"--reuid={uid}", f"--regid={uid}", "--clear-groups", "--pdeathsig=keep")
     os.execvp("setpriv", ["setpriv", *user, "--", *argv])
