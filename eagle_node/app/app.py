@@ -13,7 +13,7 @@ import logging
 import resource
 import socket
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from time import thread_time
 from typing import Any
@@ -32,8 +32,9 @@ from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts
 from eagle_node.app.reload import Reloader, alone, check_usable, is_removed
 from eagle_node.app.shared_settings import SettingsSync
+from eagle_node.cache.space import WATCH_S
 from eagle_node.catalog.service import ImportService
-from eagle_node.common import yamux
+from eagle_node.common import ticks, yamux
 from eagle_node.common.budget import free_garbage
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import write_atomically
@@ -97,7 +98,7 @@ async def run_node(
     Those, and the ``listeners`` that are open already, have the names of ``ports.json``.
     ``load`` reads the configuration again, with the cluster's settings that it is given or else
     with the node's copy. Raises `StartError` or `UsageError` if the node cannot start. While it
-    runs, ``ports.json`` in the data directory lists its ports.
+    runs, ``ports.json`` in the data directory lists its ports, once the disk has room for it.
 
     A clone that takes a new id is built again with the same listeners, and so is a node for some
     changes of its configuration; ``ready`` is called again. If it cannot start with such a change,
@@ -157,9 +158,22 @@ async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     ports_file.unlink(missing_ok=True)
     await build(parts, reloader, clones)
     parts.stack.callback(ports_file.unlink, missing_ok=True)
-    write_atomically(ports_file, json.dumps(parts.ports).encode())
+    write_ports = partial(write_atomically, ports_file, json.dumps(parts.ports).encode())
+    try:
+        write_ports()
+    except OSError as error:
+        log.warning("cannot write %s: %s; trying again", ports_file, error.strerror)
+        parts.work["ports file"] = partial(_retry_write, write_ports)
     _log_start(parts)
     parts.stack.enter_context(_short_collections())
+
+
+async def _retry_write(write: Callable[[], None]) -> None:
+    """Call ``write`` as often as the cache checks the disk, until it succeeds."""
+    while True:
+        await ticks.sleep(WATCH_S)
+        with suppress(OSError):
+            return await asyncio.to_thread(write)
 
 
 def _kept_listeners(parts: Parts, config: Config) -> dict[str, socket.socket]:

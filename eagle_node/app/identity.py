@@ -152,14 +152,18 @@ def lock_data_dir(directory: Path) -> Iterator[None]:
             holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip() or "unknown"
             why = f"data directory {directory} is in use by process {holder}"
             raise StartError(f"{why}; stop it or {remedy}") from error
-        try:
-            os.ftruncate(descriptor, 0)
-            os.pwrite(descriptor, str(os.getpid()).encode(), 0)
-        except OSError as error:
-            why = f"cannot write in data directory {directory}: {error.strerror}"
-            raise StartError(f"{why}; make room there, or {remedy}") from error
+        _write_pid(descriptor)
         stack.callback(os.umask, os.umask(0o077 & ~mode))
         yield
+
+
+def _write_pid(descriptor: int) -> None:
+    """Overwrite the old pid in place, which most full disks allow. Else the file names none."""
+    length = 0
+    with suppress(OSError):
+        length = os.pwrite(descriptor, str(os.getpid()).encode(), 0)
+    with suppress(OSError):
+        os.ftruncate(descriptor, length)
 
 
 def _restrict_mode(directory: Path) -> int:

@@ -10,7 +10,7 @@ import threading
 import zlib
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
@@ -19,7 +19,7 @@ import msgspec
 
 from eagle_node.common import clock
 from eagle_node.common.errors import DatabaseFull, Malformed, StartError, Unavailable
-from eagle_node.common.files import set_aside
+from eagle_node.common.files import exists, set_aside
 from eagle_node.common.tasks import TaskSet, retrieve_error
 
 if TYPE_CHECKING:
@@ -90,6 +90,9 @@ class Database:
 
     A damaged file is set aside when the damage is noticed. The work then runs on an empty one.
 
+    To open or migrate a file takes disk space. If a full disk prevents that, a read-only copy in
+    memory serves reads, and writes raise `DatabaseFull`. The first use with room opens the file.
+
     ``durable``: a write that has returned survives a power failure (``synchronous = FULL``), every
     page is checked at the start, and no other process may use the file meanwhile. Otherwise a power
     failure may undo the last writes. A durable file is never replaced: opening raises `Damaged`.
@@ -117,6 +120,8 @@ class Database:
         self._connection: sqlite3.Connection
         self._opened = 0
         """The generation of the file that the connection has."""
+        self._is_copy = False
+        """Whether the connection has a read-only copy instead of the file."""
 
     @property
     def generation(self) -> int:
@@ -170,7 +175,8 @@ class Database:
         try:
             return await queued
         except sqlite3.Error as error:
-            if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
+            code = getattr(error, "sqlite_errorcode", None)
+            if code == sqlite3.SQLITE_FULL or (code == sqlite3.SQLITE_READONLY and self._is_copy):
                 raise DatabaseFull(f"the disk is full: cannot write {self._name}") from error
             raise Unavailable(f"{self._name}: {error}") from error
 
@@ -192,8 +198,8 @@ class Database:
         return work(self._connection)
 
     def _follow_file(self) -> None:
-        """Open the file again if it was replaced."""
-        if self._opened != self._file.generation:
+        """Open the file again if it was replaced, or if the disk has room for it now."""
+        if self._opened != self._file.generation or (self._is_copy and not self._is_disk_full()):
             self._connection.close()
             self._connect()
 
@@ -220,24 +226,43 @@ class Database:
                 self._connect()
         except (sqlite3.Error, OSError) as error:
             remedy = "check its owner and mode, remove it,"
-            with suppress(OSError):  # SQLite reports a full disk as an I/O error here
-                if shutil.disk_usage(Path(self._name).parent).free < _MIN_FREE_BYTES:
-                    remedy = "its disk is full: make room there,"
+            if self._is_disk_full():
+                remedy = "its disk is full: make room there,"
             raise StartError(
                 f"cannot use the database {self._name}: {error}; {remedy} or choose another "
                 "--data-dir"
             ) from error
 
+    def _is_disk_full(self) -> bool:
+        """SQLite does not always say so: while it opens a file, it reports an I/O error."""
+        with suppress(OSError):
+            if self._path is not None:
+                return shutil.disk_usage(self._path.parent).free < _MIN_FREE_BYTES
+        return False
+
     def _connect(self) -> None:
-        with self._file.lock, ExitStack() as stack:
-            self._connection = sqlite3.connect(
-                self._name, isolation_level=None, check_same_thread=False
-            )
+        with self._file.lock:
+            try:
+                self._connect_to(is_copy=False)
+            except sqlite3.OperationalError as error:
+                if not _may_be_lack_of_space(error) or not self._is_disk_full():
+                    raise
+                self._connect_to(is_copy=True)
+            self._opened = self._file.generation
+
+    def _connect_to(self, *, is_copy: bool) -> None:
+        name = ":memory:" if is_copy else self._name
+        with ExitStack() as stack:
+            self._connection = sqlite3.connect(name, isolation_level=None, check_same_thread=False)
             stack.callback(self._connection.close)
+            if is_copy:
+                _copy_file(Path(self._name), self._connection)
             self._migrate(self._connection.execute)
             if self._prepare is not None:
                 self._prepare(self._connection)
-            self._opened = self._file.generation
+            if is_copy:
+                self._connection.execute("PRAGMA query_only = ON")
+            self._is_copy = is_copy
             stack.pop_all()
 
     def _migrate(self, execute: Callable[[str], sqlite3.Cursor]) -> None:
@@ -279,6 +304,23 @@ def _check_header(path: Path) -> None:
         file.seek(_WRITE_VERSION_AT)
         if file.read(1) > b"\x02":
             raise BadContent("its header is wrong")
+
+
+def _copy_file(path: Path, target: sqlite3.Connection) -> None:
+    """Copy a database, if it exists. It needs no disk space."""
+    if not exists(path):
+        return
+    # A reader creates a missing WAL, unless the file is immutable (sqlite.org/wal.html, 5).
+    query = "" if exists(Path(f"{path}-wal")) else "?immutable=1"
+    with closing(sqlite3.connect(path.absolute().as_uri() + query, uri=True)) as source:
+        source.execute("PRAGMA locking_mode = EXCLUSIVE")  # keeps the WAL's index in memory
+        source.execute("PRAGMA user_version")  # raises if it is locked; the backup would wait
+        source.backup(target)
+
+
+def _may_be_lack_of_space(error: sqlite3.Error) -> bool:
+    code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE
+    return code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
 
 
 def _is_damage(error: Exception) -> bool:

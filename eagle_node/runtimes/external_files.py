@@ -192,16 +192,19 @@ class VerifiedFiles(TableStore):
 
     async def load(self) -> dict[Digest, FileIdentity]:
         """Every file that was verified."""
-        await self._execute(("DELETE FROM verified WHERE format <> ?", [(FORMAT,)]))
+        with suppress(Unavailable):  # a full disk can still be read
+            await self._execute(("DELETE FROM verified WHERE format <> ?", [(FORMAT,)]))
         rows = await self._rows(
             tuple[Digest, int, int, int, int, int],
-            "SELECT digest, device, inode, size, modified, changed FROM verified",
+            "SELECT digest, device, inode, size, modified, changed FROM verified WHERE format = ?",
+            FORMAT,
         )
         return {digest: FileIdentity(*identity) for digest, *identity in rows}
 
     async def hashes(self, digest: Digest) -> bytes:
         """The piece hashes of a blob that was verified; empty when it is not known."""
-        row = await self._row(tuple[bytes], "SELECT hashes FROM verified WHERE digest = ?", digest)
+        query = "SELECT hashes FROM verified WHERE digest = ? AND format = ?"
+        row = await self._row(tuple[bytes], query, digest, FORMAT)
         return row[0] if row else b""
 
     async def add(self, file: ExternalBlob, hashes: bytes) -> None:

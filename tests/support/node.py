@@ -145,13 +145,16 @@ class Node:
         """Wait until the cache has exactly ``count`` blobs."""
         await self.until_status(lambda status: status["cache"]["blobs"] == count)
 
-    async def start(self, *, timeout: float = 60.0) -> None:
-        """Start the process and wait until ``/readyz`` succeeds."""
-        ports = self.directory / "data" / "ports.json"
-        ports.unlink(missing_ok=True)
+    async def start(self, *, timeout: float = 60.0, ports: Mapping[str, int] | None = None) -> None:
+        """Start the process and wait until ``/readyz`` succeeds.
+
+        ``ports`` are those that its flags name, for a node that cannot write ``ports.json``.
+        """
+        ports_file = self.directory / "data" / "ports.json"
+        ports_file.unlink(missing_ok=True)
 
         async def is_ready() -> bool:
-            if not (found := _read_ports(ports)):
+            if not (found := dict(ports or _read_ports(ports_file))):
                 return False
             self._ports = found
             return await http.answers(f"{self.api_url}/readyz", namespace=self.namespace)

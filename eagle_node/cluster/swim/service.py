@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import random
 import secrets
@@ -130,8 +131,8 @@ def next_incarnation(path: Path) -> int:
     """The first incarnation of this process. It is greater than any of an earlier process.
 
     The start counter is written before it is used. A damaged file counts as zero; the node then
-    learns its old incarnation from other members and refutes it. Raises `StartError` if the file
-    cannot be read or written.
+    learns its old incarnation from other members and refutes it. It does the same after a start
+    that a full disk has not counted. Raises `StartError` for other errors of the file.
     """
     try:
         text = path.read_text(encoding="ascii", errors="replace").strip()
@@ -146,7 +147,8 @@ def next_incarnation(path: Path) -> int:
     try:
         write_atomically(path, f"{starts}\n".encode(), is_durable=True)
     except OSError as error:
-        raise StartError(f"cannot write {path}: {error.strerror}") from error
+        if error.errno != errno.ENOSPC:
+            raise StartError(f"cannot write {path}: {error.strerror}") from error
     return starts << START_SHIFT
 
 

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import shutil
 import signal
+import sqlite3
 import subprocess
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,8 @@ import pytest
 from aiohttp import web
 
 from eagle_node.api.client import ApiClient
-from eagle_node.app.identity import lock_data_dir
-from eagle_node.common.errors import StartError
+from eagle_node.cli.node_api import read_ports, running_node
+from eagle_node.common.errors import DatabaseFull, StartError
 from eagle_node.common.sqlite import Database
 from eagle_node.storage.obstore import open_file
 from eagle_node.tracker.client import TrackerClient
@@ -26,13 +27,25 @@ from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
 from tests.support.images import files_image, random_image
-from tests.support.node import UNMEASURED, cluster_key, eagle_node, problems
-from tests.support.origin import NAME, Behaviour, Origin
+from tests.support.node import (
+    ANY_PORT,
+    EAGLE_NODE,
+    ELECTED,
+    UNMEASURED,
+    Node,
+    cluster_key,
+    eagle_node,
+    problems,
+)
+from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
+from tests.support.registry import free_port
+from tests.support.scripted_image import ScriptedImage
 from tests.support.site import Site, scripted_site, site
 from tests.support.waiting import until, until_value
 from tests.unit.tracker.builders import blob, holds, node, peers_of, request
+from tests.wire import RELEASES, data_directory, recording
 
 DISK = 20 * MIB
 
@@ -103,18 +116,128 @@ async def test_the_cache_gives_space_back_to_other_programs(disk: Path, here: Si
     assert "make room" in problem["remedy"]
 
 
-async def test_a_start_on_a_full_disk_asks_for_room(disk: Path) -> None:
-    """SQLite reports an I/O error, which sounds like a broken disk."""
+async def start_on_full_disk(node: Node, disk: Path) -> None:
+    """Fill the disk and start the stopped node. Flags name its ports, since no file can."""
+    ports = {"api": free_port(), "proxy": free_port()}
+    node.argv = [*node.argv, *(f"--{name}-listen=127.0.0.1:{ports[name]}" for name in ports)]
+    (node.directory / "data" / "ports.json").unlink(missing_ok=True)  # a killed node leaves it
     fill(disk)
-    with pytest.raises(StartError, match="its disk is full: make room there"):
-        async with Database(disk / "x.sqlite", ()):
-            pass
+    await node.start(ports=ports)
 
 
-def test_a_data_directory_without_room_for_its_lock_is_named(disk: Path) -> None:
+async def make_room(node: Node, disk: Path, origin: Origin) -> None:
+    """The node then leads its cluster, caches blobs, and lists its ports."""
+    (disk / "filler").unlink()
+    await node.until_status(lambda now: now["cluster"]["leader"] and not has_disk_problem(now))
+    digest = origin.add_random(MIB, seed="with room")
+
+    async def is_cached_by_pull() -> bool:
+        """A pull passes through until the cache has measured the free space again."""
+        await pull_blob(node, digest)
+        listed = await node.api("/v1/blobs")
+        return any(each["digest"] == digest and each["complete"] for each in listed["blobs"])
+
+    await until(is_cached_by_pull)
+    await until(lambda: read_ports(node.directory / "data").get("api") == node.port("api"))
+    assert "Traceback" not in node.log()
+    assert "damaged" not in node.log()
+
+
+@pytest.mark.parametrize("stop", [Node.terminate, Node.kill])
+async def test_a_node_restarts_on_a_full_disk(
+    disk: Path, here: Site[Origin], stop: Callable[[Node], Awaitable[int]]
+) -> None:
+    """It serves what it has, passes the rest through, and names the disk."""
+    put_data_on(disk, "a")
+    store = f"--containerd-store={disk.parent / 'containerd'}"
+    node = await here.node("a", store, *ELECTED, *cluster_key(disk.parent / "cluster.key"))
+    cached = here.registry.add_random(MIB, seed="cached")
+    await pull_blob(node, cached)
+    await node.until_cached(1)
+    pin = f"{node.api_url}/v1/blobs/{cached}/pin"  # or the cache makes room
+    assert (await http.request("POST", pin, json={})).status == 200
+    await stop(node)
+    await start_on_full_disk(node, disk)
+    await pull_blob(node, cached)
+    assert len(here.registry.gets(cached)) == 1
+    await ScriptedImage(here.registry, "new", sizes=[MIB]).pull(node)
+    await node.until_status(has_disk_problem)
+    running = running_node(disk / "data")
+    assert running is not None
+    assert running.pid == node.process.pid
+    await make_room(node, disk, here.registry)
+
+
+async def test_a_node_that_starts_on_a_full_disk_does_not_vote(
+    disk: Path, here: Site[Origin]
+) -> None:
+    """Alone in its cluster, it would elect itself at once."""
+    put_data_on(disk, "a")
+    node = await here.node("a", *ELECTED, *cluster_key(disk.parent / "cluster.key"))
+    before = await node.until_status(lambda now: now["cluster"]["leader"])
+    await node.terminate()
+    await start_on_full_disk(node, disk)
+    await node.until_logged("this node does not vote")
+    assert (await node.status())["cluster"]["leader"] is None
+    await make_room(node, disk, here.registry)
+    assert (await node.status())["cluster"]["term"] > before["cluster"]["term"]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_a_node_is_upgraded_on_a_full_disk(disk: Path, release: str) -> None:
+    """It reads the old databases, and migrates their files once there is room."""
+    put_data_on(disk, "a")
+    async with (
+        scripted_origin() as origin,
+        eagle_node(
+            disk.parent / "a", "--cache-reserve=0", *data_directory.flags(disk.parent, origin)
+        ) as node,
+    ):
+        await node.terminate()
+        saved = disk / "data" / "saved.sqlite"
+        version = data_directory.user_version(saved)
+        shutil.rmtree(disk / "data")
+        data_directory.restore(recording(release, "data"), disk / "data")
+        await start_on_full_disk(node, disk)
+        image = data_directory.image_at(origin)
+        assert image.tag in str(await node.api("/v1/images"))
+        await image.pull(node)
+        assert not any(origin.gets(blob) for blob in image.blobs)
+        await make_room(node, disk, origin)
+        await node.terminate()
+    assert data_directory.user_version(saved) == version
+
+
+async def test_a_first_start_on_a_full_disk_names_the_cause(disk: Path) -> None:
+    """A node needs an id that outlives its process."""
     fill(disk)
-    with pytest.raises(StartError, match=f"{disk}/data: .*make room"), lock_data_dir(disk / "data"):
-        pass
+    with pytest.raises(CommandFailed, match="node-id: No space left on device"):
+        await run([*EAGLE_NODE, "run", f"--data-dir={disk}/data", *ANY_PORT])
+
+
+async def test_a_database_on_a_full_disk_is_read_and_takes_writes_later(disk: Path) -> None:
+    """Its last row is only in the WAL, as after a crash. The new release has another table."""
+    migrations = [["CREATE TABLE old (x)"], ["CREATE TABLE new (x)"]]
+    async with Database(disk.parent / "x.sqlite", migrations[:1]) as database:
+        await database.write(lambda each: each.execute("INSERT INTO old VALUES (1)").rowcount)
+        for name in ("x.sqlite", "x.sqlite-wal"):
+            shutil.copy(disk.parent / name, disk)
+    fill(disk)
+
+    def copy_row(connection: sqlite3.Connection) -> int:
+        return connection.execute("INSERT INTO new SELECT * FROM old").rowcount
+
+    def rows(connection: sqlite3.Connection) -> list[tuple[int]]:
+        return connection.execute("SELECT * FROM old UNION ALL SELECT * FROM new").fetchall()
+
+    async with Database(disk / "x.sqlite", migrations) as database:
+        with pytest.raises(DatabaseFull, match="the disk is full"):
+            await database.write(copy_row)
+        assert await database.read(rows) == [(1,)]
+        (disk / "filler").unlink()
+        await database.write(copy_row)
+    async with Database(disk / "x.sqlite", migrations) as database:
+        assert await database.read(rows) == [(1,), (1,)]
 
 
 async def test_a_tracker_writes_once_there_is_room(
