@@ -42,7 +42,8 @@ class Storage(Protocol):
 
     Names must pass `check_name`. All methods may be called concurrently, in one event loop. They
     raise `BlobNotFound` where documented, `NoSpace` for a full store, `Unavailable` for other store
-    failures, and `ValueError` for an invalid name.
+    failures, and `ValueError` for an invalid name. No call waits for the store without limit: an
+    upload keeps its blob in the cache, and the next uploads wait for it.
     """
 
     async def stat(self, name: str) -> ObjectInfo:

@@ -85,6 +85,7 @@ class UploadSource:
         self._stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.error: BaseException | None = None
         """What ended the source early."""
+        self._yielded_at = clock.now()
 
     def __aiter__(self) -> AsyncIterator[bytes]:
         return self
@@ -101,7 +102,12 @@ class UploadSource:
             raise Unavailable(f"the upload of {self._name} was stopped")
         if (chunk := step.result()) is None:
             raise StopAsyncIteration
+        self._yielded_at = clock.now()
         return chunk
+
+    def has_yielded_within(self, seconds: float) -> bool:
+        """Whether the upload has taken a chunk in the last ``seconds``."""
+        return clock.now() - self._yielded_at < seconds
 
     def stop(self) -> None:
         """End the source; a step that waits for a chunk is cancelled."""
@@ -142,15 +148,21 @@ _STAGED = re.compile(r"#[0-9]+\Z")
 class ObstoreStorage:
     """A `Storage` over any obstore store.
 
-    ``stall_s`` is the timeout for small requests, and for each chunk of a download. A cancelled
-    upload has ``abort_s`` to delete its parts.
+    ``stall_s`` is the timeout for small requests, and for each chunk of a download. An upload
+    fails after ``request_s`` without progress. A cancelled one has ``abort_s`` to delete its parts.
     """
 
     def __init__(
-        self, store: ObjectStore, *, stall_s: float = _STALL_S, abort_s: float = 3.0
+        self,
+        store: ObjectStore,
+        *,
+        stall_s: float = _STALL_S,
+        request_s: float = _REQUEST_S,
+        abort_s: float = 3.0,
     ) -> None:
         self.store = store
         self._stall_s = stall_s
+        self._request_s = request_s
         self._abort_s = abort_s
 
     async def stat(self, name: str) -> ObjectInfo:
@@ -170,7 +182,7 @@ class ObstoreStorage:
             if size <= _PART_SIZE:
                 content = b"".join([chunk async for chunk in source])
                 with translated(name):
-                    async with clock.timeout(_REQUEST_S):
+                    async with clock.timeout(self._request_s):
                         await obstore.put_async(self.store, name, content, use_multipart=False)
             else:
                 await self._put_parts(name, source, size)
@@ -213,9 +225,12 @@ class ObstoreStorage:
             self.store, name, source, chunk_size=part_size, max_concurrency=_MAX_PARALLEL_PARTS
         )
         upload = asyncio.ensure_future(putting)
+        is_moving = partial(source.has_yielded_within, self._request_s)
         try:
-            await asyncio.wait({upload})
-        except asyncio.CancelledError:
+            with translated(name):  # the library has no timeout for a directory
+                async with clock.timeout(self._request_s, unless=is_moving):
+                    await asyncio.wait({upload})
+        except (asyncio.CancelledError, Unavailable):
             source.stop()
             await asyncio.wait({upload}, timeout=self._abort_s)
             raise

@@ -15,12 +15,14 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from obstore.store import LocalStore
 
 from eagle_node.api.client import ApiClient
 from eagle_node.cli.node_api import read_ports, running_node
-from eagle_node.common.errors import DatabaseFull, StartError
+from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database
-from eagle_node.storage.obstore import open_file
+from eagle_node.storage.conformance import chunked
+from eagle_node.storage.obstore import ObstoreStorage, open_file
 from eagle_node.tracker.client import TrackerClient
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
@@ -376,6 +378,14 @@ async def test_a_blob_store_on_a_stalled_disk_fails_the_start(ext4: Path) -> Non
         with pytest.raises(StartError, match="its file system does not answer"):
             async with open_file(f"file://{ext4}/blobs"):
                 pass
+
+
+async def test_an_upload_in_parts_to_a_stalled_disk_fails(ext4: Path) -> None:
+    """Until it ends, its blob cannot be evicted, and no other blob is uploaded."""
+    storage = ObstoreStorage(LocalStore(ext4), request_s=0.2, abort_s=0.0)
+    async with stalled(ext4), asyncio.timeout(30):
+        with pytest.raises(Unavailable, match="does not answer"):
+            await storage.upload("blob", chunked(bytes(9 * MIB)), size=9 * MIB)
 
 
 async def test_a_tracker_plans_while_its_disk_stalls(ext4: Path) -> None:
