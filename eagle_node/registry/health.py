@@ -110,7 +110,8 @@ class RegistryHealth:
     ) -> None:
         """Record a response. 429 and 5xx count as failures; 429 and 503 may start a rate limit.
 
-        A 5xx is no failure of the registry if the request ``is_optional``: no pull needs it.
+        A 5xx is no failure of the registry if the request ``is_optional``: no pull needs it. A rate
+        limit always is one, because it blocks pulls too.
         """
         self.heard(registry)
         reason = f"registry {registry} answers {status}"
@@ -122,7 +123,8 @@ class RegistryHealth:
         if status < 500 and status != 429:
             self._failing.pop(registry, None)
             return
-        if status == 429 or not is_optional:
+        is_limit = status == 429 or (status == 503 and retry_after_s(headers) > 0)
+        if is_limit or not is_optional:
             self._record_failure(registry, reason)
         message = f"registry {registry} answered {status}"
         if status == 429:

@@ -127,6 +127,19 @@ async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(
     assert "answers 500" in str((await node.status())["problems"])
 
 
+async def test_a_503_for_a_signature_is_a_problem_if_it_blocks_other_requests(
+    here: Site[Origin],
+) -> None:
+    node = await here.node("a")
+    for blob in IMAGE.blobs:
+        await pull_blob(node, digest_of(blob))
+    busy = Behaviour(status=503, headers={"Retry-After": "600"})
+    here.registry.always(signature_tag(INDEX), busy)
+    await run([*EAGLE_NODE, "preheat", APP, "--api", node.api_url])
+    await node.until_logged("its signatures may be missing")
+    assert "answers 503" in str((await node.status())["problems"])
+
+
 async def test_a_signature_that_is_larger_than_it_says_is_not_fetched(here: Site[Origin]) -> None:
     large = here.registry.add_random(5 * MIB)
     body = ATTACHMENT.body.replace(digest_of(PAYLOAD).encode(), large.encode())
