@@ -187,7 +187,8 @@ class Keeper:
     async def _refresh(self, item: _Item) -> None:
         """Resolve the name, download what is missing, and renew the permissions.
 
-        The entry counts as kept only afterwards: in an outage, a blob without one is not served.
+        A blob without a permission is not served in an outage. So the entry counts as kept only
+        after its first attempt, and a failed renewal is retried like a failed download.
         """
         resolve = self._resolve_model if is_model(item.name) else self._resolve_image
         try:

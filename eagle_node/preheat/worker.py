@@ -269,12 +269,20 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             async with background(resolve, name="resolve") as resolving:
                 await map_concurrently(fetch, names, limit=MAX_PARALLEL)
                 await resolving
-        await self.manifests.authorizations.renew(names, credentials)
+        await self._renew(task, names, credentials)
         if task.is_login_optional:  # in an outage, an anonymous permission counts for every client
             await self._resolve(task, ANONYMOUS, set())
-            await self.manifests.authorizations.renew(names, ANONYMOUS)
+            await self._renew(task, names, ANONYMOUS)
         if not all(digest in cache for digest in sizes):
             raise NoSpace("a part of it was evicted meanwhile; try again, or raise --cache-size")
+
+    async def _renew(
+        self, task: PreheatTask, blobs: Sequence[BlobRef], credentials: Credentials
+    ) -> None:
+        try:
+            await self.manifests.authorizations.renew(blobs, credentials)
+        except EagleError as error:
+            _log_unprepared(task, error)
 
     async def _resolve(
         self, task: PreheatTask, credentials: Credentials, resolved: set[str]
@@ -291,7 +299,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             else:
                 await self._resolve_image(task, credentials)
         except EagleError as error:
-            log.info("preheat task for %s: pulls may fail in an outage: %s", task.repository, error)
+            _log_unprepared(task, error)
 
     async def _resolve_image(self, task: PreheatTask, credentials: Credentials) -> None:
         image = ImageReference(_repository_of(task), parse_reference(task.reference))
@@ -334,6 +342,10 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
         files = list(map(_descriptor, task.blobs))
         self.on_model(parse_model(task.repository), task.reference, files)
         return names
+
+
+def _log_unprepared(task: PreheatTask, error: EagleError) -> None:
+    log.info("preheat task for %s: pulls may fail in an outage: %s", task.repository, error)
 
 
 def _repository_of(task: PreheatTask) -> Repository:

@@ -26,7 +26,7 @@ from typing import Any, ClassVar, NamedTuple, NewType, Protocol, Self, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import Denied, EagleError, StartError, Unavailable, Unverifiable
+from eagle_node.common.errors import Denied, StartError, Unavailable, Unverifiable
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.metrics import Metrics
@@ -253,20 +253,19 @@ class AuthorizationCache:
         return found
 
     async def renew(self, blobs: Iterable[BlobRef], credentials: Credentials) -> None:
-        """Prepare cached blobs for an outage, though nobody reads them now. It raises nothing.
+        """Prepare cached blobs for an outage, though nobody reads them now.
 
         Only a permission with less than half of ``--stale-if-error`` left costs a request. The
-        first failure ends it.
+        first failure ends it. Raises the error of `check` if that blob then has no permission.
         """
         if not self.max_stale_s:
             return
-        with suppress(EagleError):
-            for blob in blobs:
-                identity = await self.effective_credentials(blob, credentials)
-                last = await self.get_stale(blob, identity)
-                is_due = last is None or last.age_s >= self.max_stale_s / 2
-                if is_due and (await self.check(blob, credentials)).stale:
-                    return
+        for blob in blobs:
+            identity = await self.effective_credentials(blob, credentials)
+            last = await self.get_stale(blob, identity)
+            is_due = last is None or last.age_s >= self.max_stale_s / 2
+            if is_due and (await self.check(blob, credentials)).stale:
+                return
 
     def token_issued(
         self,

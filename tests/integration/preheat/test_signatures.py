@@ -92,6 +92,24 @@ async def test_an_image_with_a_refused_signature_pulls_in_an_outage(
     await http.download(blob_url(node, LAYER), digest=LAYER)
 
 
+async def test_a_kept_image_soon_asks_again_for_a_permission_that_it_lacks(
+    here: Site[Origin],
+) -> None:
+    """The refusal revokes the layer's permission, and the registry fails at the first renewal."""
+    node = await here.node("a", f"--keep={APP}")
+    await until_kept(node)
+    here.registry.always(signature_tag(IMAGE), Behaviour(status=401))
+    here.registry.always(LAYER, Behaviour(status=500))
+    await node.restart()
+    await until_kept(node)
+    here.registry.always(LAYER, Behaviour())
+    here.registry.requests.clear()
+    await until(lambda: any(LAYER in each.path for each in here.registry.requests))
+    here.registry.always(LAYER, Behaviour(status=503))
+    await http.download(blob_url(node, LAYER), digest=LAYER)
+    assert f"keep {APP}: registry {NAME} answered 500" in node.log()
+
+
 async def test_a_kept_image_does_not_wait_for_its_signature(here: Site[Origin]) -> None:
     here.registry.always(digest_of(PAYLOAD), Behaviour(stall=0))
     await here.node("a", f"--keep={APP}")

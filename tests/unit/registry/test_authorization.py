@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from eagle_node.common.errors import Denied, EagleError
+from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.registry.authorization import CLOCK_SLACK_S, AuthorizationCache, AuthorizationStore
 from eagle_node.registry.credentials import (
@@ -366,8 +366,11 @@ async def test_a_renewal_asks_only_for_old_permissions_and_ends_at_a_failure(env
         (None, half_s - 1, 2),
         (None, 1, 4),
         (DOWN, half_s, 5),
-        (DOWN, half_s, 6),
     ):
         env.fail(error, after_s=pause_s)
         await env.cache.renew([BLOB, SIBLING], ALICE)
         assert len(env.methods) == requests
+    env.fail(DOWN, after_s=half_s)
+    with pytest.raises(Unavailable):
+        await env.cache.renew([BLOB, SIBLING], ALICE)
+    assert len(env.methods) == 6
