@@ -199,9 +199,23 @@ class Database:
 
     def _follow_file(self) -> None:
         """Open the file again if it was replaced, or if the disk has room for it now."""
-        if self._opened != self._file.generation or (self._is_copy and not self._is_disk_full()):
+        if self._opened != self._file.generation:
             self._connection.close()
             self._connect()
+        elif self._is_copy and not self._is_disk_full():
+            self._replace_copy()
+
+    def _replace_copy(self) -> None:
+        """Open the file. The copy stays if that fails."""
+        copy = self._connection
+        try:
+            with self._file.lock:
+                self._connect_to(is_copy=False)
+        except sqlite3.OperationalError as error:
+            if not _may_be_lack_of_space(error):
+                raise
+        else:
+            copy.close()
 
     def _set_aside(self, error: Exception) -> None:
         assert self._path is not None
@@ -253,20 +267,22 @@ class Database:
     def _connect_to(self, *, is_copy: bool) -> None:
         name = ":memory:" if is_copy else self._name
         with ExitStack() as stack:
-            self._connection = sqlite3.connect(name, isolation_level=None, check_same_thread=False)
-            stack.callback(self._connection.close)
+            connection = sqlite3.connect(name, isolation_level=None, check_same_thread=False)
+            stack.callback(connection.close)
             if is_copy:
-                _copy_file(Path(self._name), self._connection)
-            self._migrate(self._connection.execute)
+                _copy_file(Path(self._name), connection)
+            self._migrate(connection)
             if self._prepare is not None:
-                self._prepare(self._connection)
+                self._prepare(connection)
             if is_copy:
-                self._connection.execute("PRAGMA query_only = ON")
+                connection.execute("PRAGMA query_only = ON")
+            self._connection = connection
             self._is_copy = is_copy
             stack.pop_all()
 
-    def _migrate(self, execute: Callable[[str], sqlite3.Cursor]) -> None:
+    def _migrate(self, connection: sqlite3.Connection) -> None:
         """Check the file and migrate it."""
+        execute = connection.execute
         if self._durable:  # without shared memory, which a full disk could not back
             execute("PRAGMA locking_mode = EXCLUSIVE")
         (user_version,) = execute("PRAGMA user_version").fetchone()
@@ -287,7 +303,7 @@ class Database:
             is_addition = number > 1 and all(each.startswith(_ADDITIONS) for each in statements)
             additions = additions + 1 if is_addition else 0
             record = f"PRAGMA user_version = {additions * _VERSIONS + number}"
-            with self._connection:
+            with connection:
                 for each in ("BEGIN IMMEDIATE", *statements, record):
                     execute(each)
 

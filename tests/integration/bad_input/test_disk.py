@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shutil
 import signal
 import sqlite3
@@ -217,11 +218,19 @@ async def test_a_first_start_on_a_full_disk_names_the_cause(disk: Path) -> None:
         await run([*EAGLE_NODE, "run", f"--data-dir={disk}/data", *ANY_PORT])
 
 
+def add_row(connection: sqlite3.Connection) -> int:
+    return connection.execute("INSERT INTO old VALUES (1)").rowcount
+
+
+def count_rows(connection: sqlite3.Connection) -> int:
+    return len(connection.execute("SELECT * FROM old").fetchall())
+
+
 async def test_a_database_on_a_full_disk_is_read_and_takes_writes_later(disk: Path) -> None:
     """Its last row is only in the WAL, as after a crash. The new release has another table."""
     migrations = [["CREATE TABLE old (x)"], ["CREATE TABLE new (x)"]]
     async with Database(disk.parent / "x.sqlite", migrations[:1]) as database:
-        await database.write(lambda each: each.execute("INSERT INTO old VALUES (1)").rowcount)
+        await database.write(add_row)
         for name in ("x.sqlite", "x.sqlite-wal"):
             shutil.copy(disk.parent / name, disk)
     fill(disk)
@@ -240,6 +249,23 @@ async def test_a_database_on_a_full_disk_is_read_and_takes_writes_later(disk: Pa
         await database.write(copy_row)
     async with Database(disk / "x.sqlite", migrations) as database:
         assert await database.read(rows) == [(1,), (1,)]
+
+
+async def test_a_database_is_still_read_after_its_file_has_failed_to_open(disk: Path) -> None:
+    """The disk has some room for a moment, but too little for the migration."""
+    migrations = [["CREATE TABLE old (x)"], [f"CREATE TABLE new AS SELECT zeroblob({2 * MIB})"]]
+    async with Database(disk / "x.sqlite", migrations[:1]) as database:
+        await database.write(add_row)
+    fill(disk)
+    async with Database(disk / "x.sqlite", migrations) as database:
+        os.truncate(disk / "filler", DISK - MIB)
+        with pytest.raises(DatabaseFull):
+            await database.write(add_row)
+        assert await database.read(count_rows) == 1
+        fill(disk)
+        assert await database.read(count_rows) == 1
+        (disk / "filler").unlink()
+        await database.write(add_row)
 
 
 async def test_a_tracker_writes_once_there_is_room(
