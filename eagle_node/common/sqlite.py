@@ -115,13 +115,17 @@ class Database:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="sqlite")
         self._prepare = prepare
         self._file = _File()
-        self._is_first = True
-        """False for a `second_connection`."""
+        self._first = self
+        """Another one for a `second_connection`."""
         self._connection: sqlite3.Connection
-        self._opened = 0
-        """The generation of the file that the connection has."""
+        self._opened: int | None = None
+        """The generation of the file that the connection has. None: there is no connection yet."""
         self._is_copy = False
+
+    @property
+    def is_copy(self) -> bool:
         """Whether the connection has a read-only copy instead of the file."""
+        return self._is_copy
 
     @property
     def generation(self) -> int:
@@ -131,15 +135,19 @@ class Database:
     def second_connection(
         self, *, prepare: Callable[[sqlite3.Connection], None] | None = None
     ) -> Database:
-        """Another `Database` of this file. If one of them replaces the file, the other follows."""
+        """Another `Database` of this file. If one of them replaces the file, the other follows.
+
+        While this one has a copy, the other reads that too. Its own would take memory and go stale.
+        """
         other = Database(self._path, self._migrations, prepare=prepare)
         other._file = self._file
-        other._is_first = False
+        other._first = self
         return other
 
     async def __aenter__(self) -> Self:
         try:
-            await self._in_thread(self._open)
+            if not self._first.is_copy:
+                await self._in_thread(self._open)
         except BaseException:
             self._thread.shutdown()
             raise
@@ -147,7 +155,7 @@ class Database:
 
     async def __aexit__(self, *_: object) -> None:
         try:
-            await self._in_thread(self._connection.close)
+            await self._in_thread(self._close)
         finally:
             self._thread.shutdown()
 
@@ -169,6 +177,8 @@ class Database:
 
     async def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work`` without a transaction. It is dropped if the caller is cancelled first."""
+        if self._first is not self and self._first.is_copy:
+            return await self._first.read(work)
         return await self._result(self._in_thread(partial(self._run, work)))
 
     async def _result(self, queued: asyncio.Future[T]) -> T:
@@ -200,7 +210,7 @@ class Database:
     def _follow_file(self) -> None:
         """Open the file again if it was replaced, or if the disk has room for it now."""
         if self._opened != self._file.generation:
-            self._connection.close()
+            self._close()
             self._connect()
         elif self._is_copy and not self._is_disk_full():
             self._replace_copy()
@@ -212,15 +222,19 @@ class Database:
             with self._file.lock:
                 self._connect_to(is_copy=False)
         except sqlite3.OperationalError as error:
-            if not _may_be_lack_of_space(error):
+            if not self._is_lack_of_space(error):
                 raise
         else:
             copy.close()
 
+    def _close(self) -> None:
+        if self._opened is not None:
+            self._connection.close()
+
     def _set_aside(self, error: Exception) -> None:
         assert self._path is not None
         with self._file.lock:
-            if self._opened == self._file.generation:  # else the other connection has done it
+            if self._opened in (None, self._file.generation):  # else another connection has done it
                 state = "incompatible" if isinstance(error, _TooNew) else "damaged"
                 set_aside(self._path, str(error), suffixes=("-wal", "-shm"), state=state)
                 self._file.generation += 1
@@ -228,7 +242,7 @@ class Database:
     def _open(self) -> None:
         try:
             try:
-                if self._path is not None and self._is_first:
+                if self._path is not None and self._first is self:
                     _check_header(self._path)
                 self._connect()
             except _ERRORS as error:
@@ -247,8 +261,14 @@ class Database:
                 "--data-dir"
             ) from error
 
-    def _is_disk_full(self) -> bool:
+    def _is_lack_of_space(self, error: sqlite3.Error) -> bool:
         """SQLite does not always say so: while it opens a file, it reports an I/O error."""
+        code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE
+        if code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN):
+            return self._is_disk_full()
+        return code == sqlite3.SQLITE_FULL
+
+    def _is_disk_full(self) -> bool:
         with suppress(OSError):
             if self._path is not None:
                 return shutil.disk_usage(self._path.parent).free < _MIN_FREE_BYTES
@@ -259,7 +279,7 @@ class Database:
             try:
                 self._connect_to(is_copy=False)
             except sqlite3.OperationalError as error:
-                if not _may_be_lack_of_space(error) or not self._is_disk_full():
+                if self._first is not self or not self._is_lack_of_space(error):
                     raise
                 self._connect_to(is_copy=True)
             self._opened = self._file.generation
@@ -332,11 +352,6 @@ def _copy_file(path: Path, target: sqlite3.Connection) -> None:
         source.execute("PRAGMA locking_mode = EXCLUSIVE")  # keeps the WAL's index in memory
         source.execute("PRAGMA user_version")  # raises if it is locked; the backup would wait
         source.backup(target)
-
-
-def _may_be_lack_of_space(error: sqlite3.Error) -> bool:
-    code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE
-    return code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
 
 
 def _is_damage(error: Exception) -> bool:

@@ -268,6 +268,18 @@ async def test_a_database_is_still_read_after_its_file_has_failed_to_open(disk: 
         await database.write(add_row)
 
 
+async def test_a_second_connection_sees_the_writes_after_a_full_disk(disk: Path) -> None:
+    """The disk is full again before it reads."""
+    migrations = [["CREATE TABLE old (x)"]]
+    fill(disk)
+    async with Database(disk / "x.sqlite", migrations) as one, one.second_connection() as other:
+        assert await other.read(count_rows) == 0
+        (disk / "filler").unlink()
+        await one.write(add_row)
+        fill(disk)
+        assert await other.read(count_rows) == 1
+
+
 async def test_a_tracker_writes_once_there_is_room(
     disk: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
