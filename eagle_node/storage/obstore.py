@@ -148,8 +148,9 @@ _STAGED = re.compile(r"#[0-9]+\Z")
 class ObstoreStorage:
     """A `Storage` over any obstore store.
 
-    ``stall_s`` is the timeout for small requests, and for each chunk of a download. An upload
-    fails after ``request_s`` without progress. A cancelled one has ``abort_s`` to delete its parts.
+    ``stall_s`` is the timeout for small requests, and for each chunk of a download. An upload in
+    one request, or to a directory, fails after ``request_s`` without progress. A cancelled one has
+    ``abort_s`` to delete its parts.
     """
 
     def __init__(
@@ -226,9 +227,11 @@ class ObstoreStorage:
         )
         upload = asyncio.ensure_future(putting)
         is_moving = partial(source.has_yielded_within, self._request_s)
+        # The library limits each request to a bucket, but no write to a directory.
+        timeout_s = self._request_s if isinstance(self.store, LocalStore) else None
         try:
-            with translated(name):  # the library has no timeout for a directory
-                async with clock.timeout(self._request_s, unless=is_moving):
+            with translated(name):
+                async with clock.timeout(timeout_s, unless=is_moving):
                     await asyncio.wait({upload})
         except (asyncio.CancelledError, Unavailable):
             source.stop()

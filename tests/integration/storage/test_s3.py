@@ -73,6 +73,12 @@ async def test_an_upload_that_ends_early_leaves_no_parts(
     assert "<UploadId>" not in (await http.get(f"{server}/blobs?uploads")).text
 
 
+async def test_an_upload_in_parts_may_outlast_a_request(storage: ObstoreStorage) -> None:
+    """After the last chunk come two rounds of parts and the completion, each with its timeout."""
+    await upload(ObstoreStorage(storage.store, request_s=0.001), 12)
+    assert (await storage.stat(NAME)).size == 12 * MIB
+
+
 async def test_an_upload_to_a_missing_bucket_is_unavailable(storage: Storage, server: str) -> None:
     await http.request("DELETE", f"{server}/blobs")
     for mebibytes in (1, 12):
