@@ -87,8 +87,8 @@ def _listeners(config: Config) -> Iterator[tuple[str, str, Address]]:
 def _check_running_ports(config: Config, running: RunningNode) -> Iterator[Finding]:
     node = f"the node (process {running.pid})" if running.pid else "the node"
     if not running.ports:
-        remedy = "wait a moment; if it stays so, read its log"
-        yield warning("ports", f"{node} runs and does not listen yet", remedy)
+        remedy = "wait if it is starting; make room if its disk is full; else read its log"
+        yield warning("ports", f"{node} runs and has not listed its ports", remedy)
         return
     ports = {name: port for name, port in running.ports.items() if name not in ON_PEER_PORT}
     where = ", ".join(f"{port} ({name})" for name, port in ports.items() if port)

@@ -180,7 +180,7 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     pid: int | None
     """None if the lock file has none."""
     ports: Mapping[str, int]
-    """Empty while the node starts."""
+    """Empty while the node starts, and after a start on a full disk until there is room."""
 
 
 def running_node(data_dir: Path) -> RunningNode | None:

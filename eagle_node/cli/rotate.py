@@ -117,9 +117,9 @@ def rotate(arguments: argparse.Namespace) -> Exit:
     require_member(config)
     old = load_key_file(config.cluster_key_file)
     running = running_node(config.data_dir)
-    if running is None or not running.ports:
+    if running is None:
         raise NoAnswer(f"no node runs on {config.data_dir}")
-    own = local_address(config.listen_address(running.ports["peer"]))
+    own = local_address(config.listen_address(running.ports.get("peer", config.peer_port)))
     rotation = _Rotation(
         config,
         old,

@@ -25,6 +25,7 @@ from eagle_node.common.sqlite import Database
 from eagle_node.storage.conformance import chunked
 from eagle_node.storage.obstore import ObstoreStorage, open_file
 from eagle_node.tracker.client import TrackerClient
+from tests.integration.cli.test_doctor import DOCTOR
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
@@ -184,6 +185,23 @@ async def test_a_node_that_starts_on_a_full_disk_does_not_vote(
     assert (await node.status())["cluster"]["leader"] is None
     await make_room(node, disk, here.registry)
     assert (await node.status())["cluster"]["term"] > before["cluster"]["term"]
+
+
+async def test_commands_find_a_node_that_cannot_list_its_ports(disk: Path) -> None:
+    """The key file is on another disk, so the key can be rotated."""
+    put_data_on(disk, "a")
+    key = disk.parent / "cluster.key"
+    port = free_port()
+    options = f'data-dir = "{disk}/data"\ncluster-key-file = "{key}"\npeer-port = {port}'
+    config = f"--config={write(disk.parent / 'node.toml', options)}"
+    async with eagle_node(disk.parent / "a", *cluster_key(key), f"--peer-port={port}") as node:
+        await node.terminate()
+        await start_on_full_disk(node, disk)
+        former = key.read_text()
+        await run([*EAGLE_NODE, "keys", "rotate", config])
+        assert key.read_text() != former
+        with pytest.raises(CommandFailed, match=r"has not listed its ports\n.*make room"):
+            await run([*DOCTOR, config])
 
 
 @pytest.mark.parametrize("release", RELEASES)
