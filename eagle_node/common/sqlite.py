@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
+import os
 import sqlite3
 import threading
 import zlib
@@ -53,6 +53,8 @@ have only added tables or indexes. A release that lacks only those can use the f
 _ADDITIONS = ("CREATE TABLE ", "CREATE INDEX ")
 _MIN_FREE_BYTES = 256 << 10
 """Disk space needed to open a database: the WAL, its index and a few pages."""
+_MIN_FREE_INODES = 3
+"""For a database, its WAL and the WAL's index."""
 Migration = Sequence[str]
 """Statements that change the schema from one version to the next."""
 
@@ -269,10 +271,14 @@ class Database:
         return code == sqlite3.SQLITE_FULL
 
     def _is_disk_full(self) -> bool:
-        with suppress(OSError):
-            if self._path is not None:
-                return shutil.disk_usage(self._path.parent).free < _MIN_FREE_BYTES
-        return False
+        if self._path is None:
+            return False
+        try:
+            disk = os.statvfs(self._path.parent)
+        except OSError:
+            return False
+        lacks_inodes = disk.f_files > 0 and disk.f_favail < _MIN_FREE_INODES  # btrfs counts none
+        return lacks_inodes or disk.f_bavail * disk.f_frsize < _MIN_FREE_BYTES
 
     def _connect(self) -> None:
         with self._file.lock:

@@ -286,6 +286,19 @@ async def test_a_database_is_still_read_after_its_file_has_failed_to_open(disk: 
         await database.write(add_row)
 
 
+async def test_a_database_is_read_on_a_disk_without_free_inodes(disk: Path) -> None:
+    migrations = [["CREATE TABLE old (x)"]]
+    async with Database(disk / "x.sqlite", migrations) as database:
+        await database.write(add_row)
+    await run(["mount", "-o", "remount,nr_inodes=2", str(disk)])  # the directory and the file
+    async with Database(disk / "x.sqlite", migrations) as database:
+        assert await database.read(count_rows) == 1
+        with pytest.raises(DatabaseFull):
+            await database.write(add_row)
+        await run(["mount", "-o", "remount,nr_inodes=100", str(disk)])
+        await database.write(add_row)
+
+
 async def test_a_second_connection_sees_the_writes_after_a_full_disk(disk: Path) -> None:
     """The disk is full again before it reads."""
     migrations = [["CREATE TABLE old (x)"]]
