@@ -64,7 +64,6 @@ async def test_a_holder_that_cannot_add_the_address_says_so(tmp_path: Path) -> N
             assert await has(net["a"], VIP)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "device",
     [
@@ -98,7 +97,6 @@ async def test_a_lone_node_is_the_holder_only_while_it_has_a_carrier(
             assert (await node.status())["cluster"]["vip"]["holder"] is None
 
 
-@pytest.mark.slow
 async def test_the_end_of_the_lease_is_no_failure_to_add_the_address(tmp_path: Path) -> None:
     async with fleet(tmp_path, 3, *FLAGS) as nodes:
         await nodes.until_voters(3)
