@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
+import os
 import secrets
 import sqlite3
 import time
@@ -475,7 +476,7 @@ class AuthorizationStore(AnswerStore):
     ) -> None:
         super().__init__(directory / "permissions.sqlite")
         self._repository_of = repository_of
-        self._secret_file = directory / "permissions.key"
+        self._key_file = _KeyFile(directory / "permissions.key")
         self._limit_s = limit_s
         self._clock = clock
         self._secret = b""
@@ -488,10 +489,12 @@ class AuthorizationStore(AnswerStore):
         """Only the database thread uses them."""
         self._wake = asyncio.Event()
         self._optional = OptionalStore("registry permissions")
+        self._optional_key_file = OptionalStore("the time of a revocation")
         self._tasks = TaskSet()
 
     async def __aenter__(self) -> Self:
-        self._secret = await asyncio.to_thread(_load_secret, self._secret_file)
+        self._secret, failed_at = await asyncio.to_thread(self._key_file.load)
+        self._failed_at = min(failed_at, self._clock())  # the clock may have been set back
         await super().__aenter__()
         self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
         return self
@@ -588,6 +591,8 @@ class AuthorizationStore(AnswerStore):
         )
         if has_failed and has_revocation:
             self._failed_at = self._clock()
+            save = asyncio.to_thread(self._key_file.save_failure, self._failed_at)
+            await self._optional_key_file.attempt(save)
 
     def _row_key(self, resource: BlobRef | _Scope, identity: Credentials) -> bytes:
         text = "\0".join(resource.permission_key).encode("utf-8", "surrogateescape")
@@ -606,15 +611,42 @@ class AuthorizationStore(AnswerStore):
         return self._password_hashes[raw]
 
 
-def _load_secret(path: Path) -> bytes:
-    """Read the key from ``path``, or create a random one that only this user can read."""
-    try:
-        with suppress(FileNotFoundError):
-            if len(found := path.read_bytes()) == _KEY_SIZE:
-                return found
-            set_aside(path, f"it has {len(found)} bytes instead of {_KEY_SIZE}")
-        secret = secrets.token_bytes(_KEY_SIZE)
-        write_atomically(path, secret, mode=0o600)
-    except OSError as error:
-        raise StartError(f"cannot use {path}: {error.strerror}") from error
-    return secret
+class _KeyFile:
+    """The secret of the stored permissions, then the time at which a revocation was last lost.
+
+    The time is in milliseconds, and absent at first. It shares the secret's block, so a full disk
+    takes it, unless the file system copies on write. Both methods block.
+    """
+
+    _TIME_SIZE = 8
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def load(self) -> tuple[bytes, float]:
+        """The secret, and the time in seconds or 0. Raises `StartError`.
+
+        A missing or damaged file is made anew, with a random secret that only this user can read.
+        """
+        path = self._path
+        try:
+            with suppress(FileNotFoundError):
+                found = path.read_bytes()
+                if len(found) in (_KEY_SIZE, _KEY_SIZE + self._TIME_SIZE):
+                    return found[:_KEY_SIZE], int.from_bytes(found[_KEY_SIZE:]) / 1000
+                set_aside(path, f"it has {len(found)} bytes instead of {_KEY_SIZE}")
+            secret = secrets.token_bytes(_KEY_SIZE)
+            write_atomically(path, secret, mode=0o600)
+        except OSError as error:
+            raise StartError(f"cannot use {path}: {error.strerror}") from error
+        return secret, 0.0
+
+    def save_failure(self, failed_at: float) -> None:
+        """Write the time in place. Raises `Unavailable`."""
+        try:
+            with self._path.open("r+b", buffering=0) as file:
+                file.seek(_KEY_SIZE)
+                file.write(math.ceil(failed_at * 1000).to_bytes(self._TIME_SIZE))
+                os.fsync(file.fileno())
+        except OSError as error:
+            raise Unavailable(f"{self._path}: {error.strerror}") from error

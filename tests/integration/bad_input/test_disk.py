@@ -348,6 +348,25 @@ async def test_a_cached_image_is_served_in_an_outage_on_a_full_disk(disk: Path) 
         await pull_image(node, image)
 
 
+@pytest.mark.parametrize(("answer", "in_outage"), [(200, 200), (403, 502)])
+async def test_a_revocation_on_a_full_disk_outlasts_a_restart(
+    disk: Path, here: Site[Origin], answer: int, in_outage: int
+) -> None:
+    """The database still has the permission. Without a revocation it serves in an outage."""
+    put_data_on(disk, "a")
+    node = await here.node("a")
+    digest = here.registry.add_random(MIB)
+    await pull_blob(node, digest)
+    await node.until_cached(1)
+    pin = f"{node.api_url}/v1/blobs/{digest}/pin"  # or the cache makes room
+    assert (await http.request("POST", pin, json={})).status == 200
+    for sent, expected in ((answer, answer), (503, in_outage)):
+        await node.terminate()
+        await start_on_full_disk(node, disk)
+        here.registry.always(digest, Behaviour(status=sent))
+        assert (await http.get(blob_url(node, digest))).status == expected
+
+
 async def test_a_changed_file_is_noticed_on_a_full_disk(disk: Path, here: Site[Origin]) -> None:
     put_data_on(disk, "a")
     server = FileServer()

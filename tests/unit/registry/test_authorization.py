@@ -308,6 +308,7 @@ async def test_a_denial_counts_even_if_it_cannot_be_written(env: Setup) -> None:
         store.revoke(BLOB, TOKEN)
         assert await store.get(BLOB, TOKEN) is None
         await store.write(lambda connection: connection.execute("DROP TRIGGER full"))
+        env.now += 1
         store.allowed(SIBLING, TOKEN)
     async with env.store() as store:
         assert [await store.get(blob, TOKEN) for blob in (BLOB, SIBLING)] == [None, stored(None)]
