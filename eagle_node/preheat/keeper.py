@@ -129,7 +129,10 @@ class Keeper:
         self._protect()
 
     def states(self) -> tuple[KeptImage, ...]:
-        """The entries for this host. One that is here counts as kept while its registry is down."""
+        """The entries for this host.
+
+        An outage fails none that is still served, because a refresh takes stale answers too.
+        """
         return tuple(self._state(item) for item in self._items if item.is_selected)
 
     async def run(self) -> None:
@@ -144,11 +147,10 @@ class Keeper:
     def _state(self, item: _Item) -> KeptImage:
         name = item.name
         size = sum(blob.size for blob in item.blobs)
-        if item.due and self._is_here(item):
-            return KeptImage(name=name, state="kept", size=size)
-        error = item.error or (self._labels_error if item.entry.selector else "")
-        state = "failed" if error else "downloading"
-        return KeptImage(name=name, state=state, size=size, error=error)
+        if error := item.error or (self._labels_error if item.entry.selector else ""):
+            return KeptImage(name=name, state="failed", size=size, error=error)
+        state = "kept" if item.due and self._is_here(item) else "downloading"
+        return KeptImage(name=name, state=state, size=size)
 
     def _is_here(self, item: _Item) -> bool:
         return bool(item.blobs) and all(self._cache.is_whole(blob.digest) for blob in item.blobs)

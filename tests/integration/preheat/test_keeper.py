@@ -8,22 +8,35 @@ from typing import Any
 
 import pytest
 
+from eagle_node.registry.responses import MANIFESTS
+from tests.integration.content import documents
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
 from tests.support.fleet import change_setting
 from tests.support.hub import TOKEN, running_hub
 from tests.support.images import push, random_image
-from tests.support.node import eagle_node
-from tests.support.origin import NAME
-from tests.support.pulls import REPOSITORY, blob_url, pull_image, refusal
+from tests.support.node import Node, eagle_node
+from tests.support.origin import NAME, Behaviour
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_image, refusal
 from tests.support.registry import USER
-from tests.support.site import site
+from tests.support.site import scripted_site, site
 
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
+ACCEPT = {"Accept": ", ".join(MANIFESTS)}
 
 
 def states(status: dict[str, Any]) -> list[str]:
     return [each["state"] for each in status["kept"]]
+
+
+def keep_problems(status: dict[str, Any]) -> list[str]:
+    return [each["text"] for each in status["problems"] if each["subject"] == "keep"]
+
+
+async def after_restart(node: Node) -> dict[str, Any]:
+    """The status after the next refresh, which a restart starts at once."""
+    await node.restart()
+    return await node.until_status(lambda status: states(status) != ["downloading"])
 
 
 @pytest.mark.slow
@@ -58,6 +71,58 @@ async def test_an_entry_follows_the_labels_and_its_login_serves_no_client(tmp_pa
         write(labels, '{"pool": "gpu", "other": "label"}')
         await node.until_status(lambda status: states(status) == ["kept"])
         await refusal(blob_url(node, image.layers[0].digest), status=401)
+
+
+async def test_an_entry_fails_while_its_labels_cannot_be_read(tmp_path: Path) -> None:
+    """It is not refreshed meanwhile, so its permissions expire."""
+    labels = write(tmp_path / "labels.json", '{"pool": "gpu"}')
+    entry = f'name = "{IMAGE}"\nselector = {{pool = "gpu"}}\n'
+    config = write(tmp_path / "config.toml", f'labels-file = "labels.json"\n[[keep]]\n{entry}')
+    async with site(tmp_path, image=random_image(tmp_path / "kept", [MIB])) as here:
+        node = await here.node("a", "--config", str(config))
+        await node.until_status(lambda status: states(status) == ["kept"])
+        labels.unlink()
+        status = await node.until_status(lambda status: states(status) == ["failed"])
+    assert "labels are unknown" in keep_problems(status)[0]
+
+
+@pytest.mark.parametrize("denial", [401, 404], ids=["revoked login", "deleted tag"])
+async def test_a_cached_entry_fails_from_a_denial_until_the_registry_allows_it(
+    tmp_path: Path, denial: int
+) -> None:
+    """An outage does not end the failure, because the denial has revoked the permission."""
+    document = documents.image("kept")
+    async with scripted_site(tmp_path) as here:
+        here.registry.add_manifest("latest", document.body)
+        for blob in document.blobs:
+            here.registry.add(blob)
+        node = await here.node("a", "--keep", IMAGE)
+        await node.until_status(lambda status: states(status) == ["kept"])
+        for answer in (denial, 503):
+            here.registry.always("latest", Behaviour(status=answer))
+            status = await after_restart(node)
+            assert states(status) == ["failed"]
+            assert f"answered {answer}" in keep_problems(status)[0]
+        metrics = await http.get(f"{node.api_url}/metrics", headers={"Accept-Encoding": ""})
+        assert b'eagle_problems{subject="keep"} 1.0' in metrics.body
+        here.registry.always("latest", Behaviour())
+        status = await node.until_status(lambda status: states(status) == ["kept"])
+    assert not keep_problems(status)
+
+
+@pytest.mark.parametrize(("stale_if_error", "state"), [("1h", "kept"), ("1ms", "failed")])
+async def test_in_an_outage_an_entry_is_kept_as_long_as_it_is_served(
+    tmp_path: Path, stale_if_error: str, state: str
+) -> None:
+    async with site(tmp_path, image=random_image(tmp_path / "kept", [MIB])) as here:
+        node = await here.node("a", "--keep", IMAGE, "--stale-if-error", stale_if_error)
+        await node.until_status(lambda status: states(status) == ["kept"])
+        await here.registry.process.kill()
+        status = await after_restart(node)
+        response = await http.get(manifest_url(node, "latest"), headers=ACCEPT)
+    assert states(status) == [state]
+    assert (response.status == 200) is (state == "kept")
+    assert bool(keep_problems(status)) is (state == "failed")
 
 
 async def test_the_remedy_for_a_failure_follows_its_cause(tmp_path: Path) -> None:
