@@ -13,7 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from eagle_node.common import clock
-from eagle_node.common.errors import Denied, EagleError, is_outage
+from eagle_node.common.errors import Denied, EagleError
 from eagle_node.common.values import Digest, digest_hex
 from eagle_node.download.manager import DownloadManager
 from eagle_node.peer.health import MAX_SILENCE_S
@@ -73,10 +73,9 @@ async def _signature_blobs(
     tag = Tag(f"sha256-{digest_hex(subject)}.sig")
     head = ManifestQuery(repository, tag, "HEAD", MANIFESTS, credentials)
     try:
-        await manifests.get(head)
-    except EagleError as error:
-        is_absent = isinstance(error, Denied) and error.status == 404
-        if is_absent or (is_outage(error) and await manifests.was_absent(head)):
+        await manifests.or_absent(head, manifests.get(head))
+    except Denied as error:
+        if error.status == 404:
             return []
         raise
     manifest = await manifests.get(replace(head, method="GET"))

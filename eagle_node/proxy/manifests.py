@@ -12,12 +12,10 @@ from msgspec import Struct, field
 from multidict import CIMultiDict
 
 from eagle_node.common.errors import (
-    Denied,
     EagleError,
     NoResponse,
     Unavailable,
     Unverifiable,
-    is_outage,
 )
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.metrics import Metrics
@@ -179,7 +177,7 @@ class ManifestHandler(Struct, frozen=True):
         note({**repository.attributes, "oci.manifest.reference": str(route.reference)})
         with self.pulls.manifest(request, route) as progress:
             try:
-                manifest = await self._manifest(request, query, client)
+                manifest = await self.manifests.or_absent(query, self._get(request, query, client))
             except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
                 return progress.forwarded(await forward())
@@ -224,18 +222,6 @@ class ManifestHandler(Struct, frozen=True):
             self.metrics.stale_responses.labels("tag").inc()
             headers.update(_stale_headers(found))
         return web.Response(status=page.status, headers=headers, body=page.body)
-
-    async def _manifest(
-        self, request: web.BaseRequest, query: ManifestQuery, client: Client
-    ) -> Manifest:
-        """In an outage, the last 404 for a signature is the stale answer if there is no other."""
-        try:
-            return await self._get(request, query, client)
-        except EagleError as error:
-            if is_outage(error) and await self.manifests.was_absent(query):
-                why = f"{error}; it had no manifest {query} when it last answered"
-                raise Denied(why, status=404, code="MANIFEST_UNKNOWN") from error
-            raise
 
     async def _get(self, request: web.BaseRequest, query: Query, client: Client) -> Manifest:
         fresh = self.manifests.get(query)

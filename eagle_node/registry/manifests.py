@@ -5,18 +5,25 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from eagle_node.common.budget import DocumentCache, current_budget
-from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
+from eagle_node.common.errors import (
+    Denied,
+    DigestMismatch,
+    EagleError,
+    Unavailable,
+    Unverifiable,
+    is_outage,
+)
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.sqlite import AnswerStore, OptionalStore, parsing_rows, row_checksum
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
@@ -305,15 +312,38 @@ class ManifestCache:
             return False
         return await self._stale(replace(query, credentials=credentials)) is None
 
-    async def was_absent(self, query: ManifestQuery) -> bool:
-        """Whether this client got a 404 for this tag of signatures within ``--stale-if-error``.
+    async def or_absent(
+        self, query: ManifestQuery, fresh: Coroutine[Any, Any, Manifest]
+    ) -> Manifest:
+        """The outcome of ``fresh``. In an outage, a signature's last 404 is a stale answer too.
 
-        Clients take that for an image without signatures, but fail at any other error.
+        Clients take a 404 for an image without signatures, but fail at any other error. `get`
+        leaves this out, because other nodes would take a seeder's stale 404 for a fresh one.
         """
         if not _is_for_referrers(query):
-            return False
+            return await fresh
+        absent = partial(self._stale_404, query)
+        try:
+            found: Manifest | Denied = await self.authorizations.wait(
+                query.repository, fresh, absent
+            )
+        except EagleError as error:
+            if is_outage(error) and (denial := await absent()) is not None:
+                raise denial from error
+            raise
+        if isinstance(found, Denied):
+            raise found
+        return found
+
+    async def _stale_404(self, query: ManifestQuery) -> Denied | None:
+        """The 404 that this client got within ``--stale-if-error``, if it has no stale manifest."""
         credentials = await self._source.effective_credentials(query.registry, query.credentials)
-        return await self.authorizations.get_stale(_absence(query), credentials) is not None
+        if await self.authorizations.get_stale(_absence(query), credentials) is None:
+            return None
+        if await self._stale(replace(query, credentials=credentials)) is not None:
+            return None
+        why = f"the registry is unavailable; it had no manifest {query} when it last answered"
+        return Denied(why, status=404, code="MANIFEST_UNKNOWN")
 
     async def _immutable(self, query: Query) -> Manifest | None:
         """The stored answer, if it never changes and the client's permission is cached."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -127,6 +128,29 @@ async def test_a_kept_signature_outlasts_other_pulls_in_an_outage(here: Site[Ori
             digest = other.add_random(4 * MIB, seed=seed)
             await http.download(blob_url(node, digest, ns="other.test"), digest=digest)
         await http.download(blob_url(node, digest_of(PAYLOAD)), digest=digest_of(PAYLOAD))
+
+
+async def test_a_registry_that_hangs_does_not_hold_back_the_last_answer_for_a_signature(
+    here: Site[Origin],
+) -> None:
+    """It answers pings. The index has no signature; the manifest has got one after a 404."""
+    signed = signature_tag(IMAGE)
+    answers = {signature_tag(INDEX): 404, signed: 200}
+    accept = {"Accept": ", ".join(MANIFESTS)}
+    here.registry.always(signed, Behaviour(status=404))
+    node = await here.node("a", f"--keep={APP}", "--registry-timeout=2s")
+    await until_kept(node)
+    here.registry.always(signed, Behaviour())
+    await node.restart()
+    await until_kept(node)
+    for tag in answers:
+        here.registry.always(tag, Behaviour(delay_s=600))
+    await node.restart()
+    async with asyncio.timeout(20):  # without a stale answer, the node waits for 80 s
+        for tag, status in answers.items():
+            assert (await http.get(manifest_url(node, tag), headers=accept)).status == status
+        await until_kept(node)
+    assert "its signatures may be missing" not in node.log()
 
 
 async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(

@@ -232,8 +232,9 @@ async def test_a_forbidden_signature_leaves_the_permission_for_its_image(
     assert await env.outcomes(signature) == {status}
     env.error, env.now = DOWN, env.now + 11
     assert await env.outcomes(TAG) == {left}
-    assert await env.cache.was_absent(signature) is (status == 404)
-    assert not await env.cache.was_absent(replace(signature, credentials=BOB))
+    for reader, expected in ((ALICE, 404 if status == 404 else "down"), (BOB, "down")):
+        query = replace(signature, credentials=reader)
+        assert await outcome(env.cache.or_absent(query, env.cache.get(query))) == expected
 
 
 async def test_a_deleted_tag_is_revoked_for_every_accept_header(env: Setup) -> None:
