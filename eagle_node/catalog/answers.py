@@ -10,6 +10,7 @@ import hashlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import PurePosixPath
 from typing import Any
 from urllib.parse import parse_qs
@@ -241,6 +242,7 @@ async def _tags(query: DocumentQuery, images: _ByReference, ask_origin: AskOrigi
 
 
 # Hubs. All files are described as being in LFS, so that each is named by its SHA-256.
+# An import has no history: its one commit has changed all files.
 
 
 async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None:
@@ -255,19 +257,25 @@ async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None
         case FileRoute(path=path):
             document = FileInfo(content.commit, _hub_file(content, path))
         case ApiRoute(what="" | "revision"):
-            document = _revision(route.reference, content, with_hashes=_is_set(parameters, "blobs"))
+            document = _revision(
+                route.reference, imported, with_hashes=_is_set(parameters, "blobs")
+            )
         case ApiRoute(what="refs"):
             document = _refs(revisions)
+        case ApiRoute(what="commits"):
+            document = [_commit(imported) | {"message": "", "authors": []}]
         case ApiRoute(what="auth-check"):
             document = {}
         case ApiRoute(what="tree"):
-            document = _tree(content, route.path, is_recursive=_is_set(parameters, "recursive"))
+            below = _tree(content, route.path, is_recursive=_is_set(parameters, "recursive"))
+            document = _expanded(below, imported) if _is_set(parameters, "expand") else below
         case ApiRoute(what="treesize"):
             below = _tree(content, route.path, is_recursive=True)
             document = {"path": f"/{route.path}", "size": sum(each["size"] for each in below)}
         case ApiRoute(what="paths-info"):
             paths = paths_in(query.body)
-            document = [entry for path, entry in _entries(content).items() if path in paths]
+            named = [entry for path, entry in _entries(content).items() if path in paths]
+            document = _expanded(named, imported)
         case _:
             return None
     body = msgspec.json.encode(document)
@@ -284,7 +292,19 @@ def _hub_file(content: Content, path: str) -> HubFile | None:
     return HubFile(path=path, size=content.blobs[digest], etag=digest_hex(digest))
 
 
-def _revision(model: HubReference, content: Content, *, with_hashes: bool) -> dict[str, Any]:
+def _commit(imported: Imported) -> dict[str, Any]:
+    """Its date is the time of the import, which is the same on all nodes."""
+    date = datetime.fromtimestamp(imported.version / 1000, UTC).isoformat(timespec="milliseconds")
+    return {"id": imported.content.commit, "title": "Import", "date": date.replace("+00:00", "Z")}
+
+
+def _expanded(entries: Iterable[dict[str, Any]], imported: Imported) -> list[dict[str, Any]]:
+    commit = _commit(imported)
+    return [entry | {"lastCommit": commit} for entry in entries]
+
+
+def _revision(model: HubReference, imported: Imported, *, with_hashes: bool) -> dict[str, Any]:
+    content = imported.content
     siblings = []
     for path, digest in content.files.items():
         size = content.blobs[digest]
@@ -297,6 +317,7 @@ def _revision(model: HubReference, content: Content, *, with_hashes: bool) -> di
     return {
         "id": model.repository.name,
         "sha": content.commit,
+        "lastModified": _commit(imported)["date"],
         "private": False,
         "gated": False,
         "disabled": False,

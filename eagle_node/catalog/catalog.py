@@ -44,6 +44,8 @@ class Imported(Struct, frozen=True):
     """The digest of the content's JSON."""
     content: Content
     replicas: int
+    version: int
+    """See `Entry.version`."""
 
 
 class Catalog:
@@ -225,7 +227,7 @@ class Catalog:
             if (key := entry.content) is not None:
                 if key not in contents:
                     contents[key] = _decode(encoded[key])
-                imported[name] = Imported(name, key, contents[key], entry.replicas)
+                imported[name] = Imported(name, key, contents[key], entry.replicas, entry.version)
         self._entries = entries
         self._encoded = {each.id: encoded[each.id] for each in imported.values()}
         self.imported = imported

@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import signal
+import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -231,6 +232,29 @@ async def test_a_model_tells_its_hashes_and_its_size(tmp_path: Path, node: Node)
         assert expected in (await http.get(url)).json()["siblings"]
     assert (await http.get(f"{api}/treesize/main")).json()["size"] == 7
     assert (await http.get(f"{api}/treesize/main/sub")).json()["size"] == 5
+
+
+async def test_a_model_has_one_commit_with_the_time_of_its_import(
+    tmp_path: Path, node: Node
+) -> None:
+    """dlt lists files with ``expand_info``, and needs the date of each."""
+    write(tmp_path / "set" / "data" / "train.csv", "a,b")
+    started = int(time.time())
+    [row] = await imported(node, tmp_path / "set", "hf://datasets/acme/set")
+    client = HuggingFace(tmp_path / "home", f"{node.proxy_url}/hf")
+    commits = "hub.list_repo_commits('acme/set', repo_type='dataset')"
+    listed = "hub.HfFileSystem(expand_info=True).glob('datasets/acme/set/**', detail=True)"
+    [[commit, date]], last_commits, modified, last_modified = await client.call(
+        f"[[(each.commit_id, each.created_at.timestamp()) for each in {commits}],"
+        f" [(each['last_commit'].oid, each['last_commit'].date.timestamp())"
+        f"  for each in {listed}.values()],"
+        " hub.HfFileSystem().modified('datasets/acme/set/data/train.csv').timestamp(),"
+        " hub.dataset_info('acme/set').last_modified.timestamp()]"
+    )
+    assert row["digest"] == f"sha1:{commit}"
+    assert started <= date <= time.time()
+    assert last_commits == 3 * [[commit, date]]
+    assert modified == last_modified == date
 
 
 async def test_a_node_without_room_is_skipped_and_too_few_replicas_are_an_error(
