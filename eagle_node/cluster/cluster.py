@@ -590,6 +590,11 @@ class Cluster:
         if self._saved.addresses != before:
             self._update_join_addresses()
 
+    @property
+    def _knows_leases(self) -> bool:
+        """False at the start, and while the node cannot take part in raft, as on a full disk."""
+        return self._is_ready and self._leases is not None and not self._leases.state.last_error
+
     def _update_roles(self) -> None:
         """Compute the role holders from the members and the leases."""
         if self._is_moving:
@@ -600,7 +605,7 @@ class Cluster:
             members,
             self._leases.state.leases if self._leases is not None else (),
             self._config.cluster,
-            advertisers=set() if self._is_ready else members.keys() - {self._node_id},
+            advertisers=set() if self._knows_leases else members.keys() - {self._node_id},
         )
         self._gossip_metadata()
         if self.holders != before:
@@ -609,7 +614,7 @@ class Cluster:
 
     def _gossip_metadata(self) -> None:
         """Gossip this node's metadata. It has no elected roles until the leases are known."""
-        roles = self.roles if self._is_ready else frozenset()
+        roles = self.roles if self._knows_leases else frozenset()
         for role in sorted(roles - self._logged_roles):
             log.info("this node is now a %s", role)
         for role in sorted(self._logged_roles - roles):

@@ -30,6 +30,7 @@ from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
+from tests.support.fleet import until_converged
 from tests.support.images import files_image, random_image
 from tests.support.node import (
     ANY_PORT,
@@ -202,6 +203,30 @@ async def test_commands_find_a_node_that_cannot_list_its_ports(disk: Path) -> No
         assert key.read_text() != former
         with pytest.raises(CommandFailed, match=r"has not listed its ports\n.*make room"):
             await run([*DOCTOR, config])
+
+
+async def test_a_node_that_cannot_vote_uses_the_roles_of_the_others(
+    disk: Path, here: Site[Origin]
+) -> None:
+    """It does not know the leases. Each of three nodes would be a fallback tracker."""
+
+    def trackers(status: dict[str, Any]) -> int:
+        return sum("tracker" in each["roles"] for each in status["cluster"]["members"])
+
+    put_data_on(disk, "c")
+    flags = (*cluster_key(disk.parent / "cluster.key"), UNMEASURED)
+    first = await here.node("a", *ELECTED, *flags)
+    joins = ("--role=auto", f"--join={first.seeder_address}", *flags)
+    second, third = await asyncio.gather(here.node("b", *joins), here.node("c", *joins))
+    await until_converged(first, second, third)
+    await third.until_logged("as a voter")
+    await third.terminate()
+    await start_on_full_disk(third, disk)
+    await third.until_logged("this node does not vote")
+    await third.until_status(lambda now: set(now["node"]["roles"]) == {"peer", "proxy"})
+    await first.until_status(lambda now: trackers(now) == 2)
+    (disk / "filler").unlink()
+    await third.until_status(lambda now: now["cluster"]["leader"])
 
 
 @pytest.mark.parametrize("release", RELEASES)
