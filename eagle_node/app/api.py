@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from aiohttp import hdrs, web
 
 from eagle_node.api.access import Access, AccessPolicy
-from eagle_node.api.routes import Route
+from eagle_node.api.routes import SOCKET_FILE, Route
 from eagle_node.api.server import (
     ApiError,
     Forwarder,
@@ -29,11 +29,11 @@ from eagle_node.api.server import (
 )
 from eagle_node.app.control import NodeControl
 from eagle_node.app.imports import take_upload
-from eagle_node.app.parts import Parts
+from eagle_node.app.parts import Parts, retry_write
 from eagle_node.catalog.messages import UPLOAD_PATH
 from eagle_node.catalog.service import ImportService
 from eagle_node.common import http_server, yamux
-from eagle_node.common.errors import UsageError
+from eagle_node.common.errors import UsageError, warning
 from eagle_node.common.net import Address, bound_address, is_loopback, new_session, parse_ip
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
@@ -75,11 +75,25 @@ async def start_api(parts: Parts, control: NodeControl, imports: ImportService |
         return app
 
     await serve(parts, build(_port_policy(parts)), "api")
+    for_owner = build(AccessPolicy(anonymous=Access.FULL, is_socket=True))
     if parts.api_socket is not None:
-        policy = AccessPolicy(anonymous=Access.FULL, is_socket=True)
-        await _serve_at(parts, build(policy), parts.api_socket, "api socket")
+        await _serve_at(parts, for_owner, parts.api_socket, "api socket")
+    elif parts.api_socket_needs_room:
+        parts.work["api socket"] = partial(_serve_socket_later, parts, for_owner)
     if config.metrics_listen is not None:
         await serve(parts, build_metrics_api(control, parts.metrics), "metrics")
+
+
+async def _serve_socket_later(parts: Parts, app: web.Application) -> None:
+    """Serve ``app`` at the socket once the disk has room for it. Until then, report a problem."""
+    path = parts.config.data_dir / SOCKET_FILE
+    text = f"the disk has no room for {path}, so commands do not recognise root"
+    problems = [warning("disk", text, "make room on that disk (df -h, df -i)")]
+    parts.problem_checks.append(lambda: problems)
+    listener = await retry_write(parts.open_api_socket)
+    await _serve_at(parts, app, listener, "api socket")
+    problems.clear()
+    log.info("listening at %s", path)
 
 
 def _port_policy(parts: Parts) -> AccessPolicy:

@@ -13,7 +13,7 @@ import logging
 import resource
 import socket
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from time import thread_time
 from typing import Any
@@ -29,12 +29,11 @@ from eagle_node.app.health import NetworkMonitor, watch_fitness
 from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
-from eagle_node.app.parts import Parts
+from eagle_node.app.parts import Parts, retry_write
 from eagle_node.app.reload import Reloader, alone, check_usable, is_removed
 from eagle_node.app.shared_settings import SettingsSync
-from eagle_node.cache.space import WATCH_S
 from eagle_node.catalog.service import ImportService
-from eagle_node.common import ticks, yamux
+from eagle_node.common import yamux
 from eagle_node.common.budget import free_garbage
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import write_atomically
@@ -163,17 +162,9 @@ async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         write_ports()
     except OSError as error:
         log.warning("cannot write %s: %s; trying again", ports_file, error.strerror)
-        parts.work["ports file"] = partial(_retry_write, write_ports)
+        parts.work["ports file"] = partial(retry_write, write_ports)
     _log_start(parts)
     parts.stack.enter_context(_short_collections())
-
-
-async def _retry_write(write: Callable[[], None]) -> None:
-    """Call ``write`` as often as the cache checks the disk, until it succeeds."""
-    while True:
-        await ticks.sleep(WATCH_S)
-        with suppress(OSError):
-            return await asyncio.to_thread(write)
 
 
 def _kept_listeners(parts: Parts, config: Config) -> dict[str, socket.socket]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import logging
 import secrets
 import socket
@@ -19,10 +21,12 @@ from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.app.identity import LATE_LISTENERS, PORT_NAMES, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
+from eagle_node.cache.space import WATCH_S
 from eagle_node.catalog.answers import CatalogAnswers, CatalogIndex, ImportedUpstream
 from eagle_node.catalog.catalog import Catalog
 from eagle_node.catalog.exchange import Members, Node
 from eagle_node.catalog.replicas import ReplicaFinder, tell_cache
+from eagle_node.common import ticks
 from eagle_node.common.dial import DialPolicy
 from eagle_node.common.errors import Denied, EagleError, Finding, StartError, UsageError
 from eagle_node.common.listener import PeerListener
@@ -110,6 +114,10 @@ class Parts:
         """Called when the idle node is about to be built again, so that it stays idle."""
         self.problem_checks: list[Callable[[], Iterable[Finding]]] = []
         """Each gives the current problems of a service that only some nodes run."""
+        self.api_socket: socket.socket | None = None
+        """None if it could not be opened at the start."""
+        self.api_socket_needs_room = False
+        """Whether the disk was too full for it."""
         self.api_token: str | None = None
         self.own_api_token = secrets.token_urlsafe()
         """For the requests that this node passes to its own control API. It stays in memory."""
@@ -393,8 +401,7 @@ class Parts:
             "raft": config.in_cluster and config.lease_store is None,
         }
         self.ports.update({name: listener.address.port for name, runs in services.items() if runs})
-        self.api_socket = self._listen_for_owner()
-        """It opens before the API's port, so a command that finds the port finds it too."""
+        self._try_api_socket()  # before the API's port: a command that finds that finds both
         self._listen("api", config.api_address, "--api-listen")
         if self.runs(Role.PROXY):
             self._listen("proxy", config.proxy_listen, "--proxy-listen")
@@ -413,15 +420,21 @@ class Parts:
             self.listeners[name] = self.stack.enter_context(listener)
         self.ports[name] = bound_address(self.listeners[name]).port
 
-    def _listen_for_owner(self) -> socket.socket | None:
-        """The control API's socket. Some network file systems have none, and pulls need none."""
-        path = self.config.data_dir / SOCKET_FILE
+    def open_api_socket(self) -> socket.socket:
+        """Listen at the control API's socket until the node stops. Raises `OSError`."""
+        return self.stack.enter_context(listen_unix(self.config.data_dir / SOCKET_FILE))
+
+    def _try_api_socket(self) -> None:
+        """Some network file systems have no sockets, and pulls need none."""
         try:
-            return self.stack.enter_context(listen_unix(path))
+            self.api_socket = self.open_api_socket()
         except OSError as error:
-            text = "cannot listen at %s: %s; to steer this node, set --api-token-file"
-            log.warning(text, path, error.strerror)
-            return None
+            self.api_socket_needs_room = error.errno == errno.ENOSPC
+            remedy = "to steer this node, set --api-token-file"
+            if self.api_socket_needs_room:
+                remedy = "trying again"
+            path = self.config.data_dir / SOCKET_FILE
+            log.warning("cannot listen at %s: %s; %s", path, error.strerror, remedy)
 
     def _listen_for_runtimes(self) -> None:
         """Open the privileged port, if this process may. Runtimes fall back while it is closed."""
@@ -638,3 +651,11 @@ class Parts:
         elif any(url.startswith("https:") for url in self.config.tracker):
             context = ssl.create_default_context()
         return new_session(MemberConnector(ssl=context, limit=0))
+
+
+async def retry_write(write: Callable[[], T]) -> T:
+    """Call ``write`` as often as the cache checks the disk, until it succeeds."""
+    while True:
+        await ticks.sleep(WATCH_S)
+        with suppress(OSError):
+            return await asyncio.to_thread(write)

@@ -19,6 +19,7 @@ from aiohttp import web
 from obstore.store import LocalStore
 
 from eagle_node.api.client import ApiClient
+from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.cli.node_api import read_ports, running_node
 from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database
@@ -122,11 +123,16 @@ async def test_the_cache_gives_space_back_to_other_programs(disk: Path, here: Si
 
 
 async def start_on_full_disk(node: Node, disk: Path) -> None:
-    """Fill the disk and start the stopped node. Flags name its ports, since no file can."""
-    ports = {"api": free_port(), "proxy": free_port()}
-    node.argv = [*node.argv, *(f"--{name}-listen=127.0.0.1:{ports[name]}" for name in ports)]
+    """Fill the disk and start the stopped node."""
     (node.directory / "data" / "ports.json").unlink(missing_ok=True)  # a killed node leaves it
     fill(disk)
+    await start_with_named_ports(node)
+
+
+async def start_with_named_ports(node: Node) -> None:
+    """Flags name the ports of a node that cannot write ``ports.json``."""
+    ports = {"api": free_port(), "proxy": free_port()}
+    node.argv = [*node.argv, *(f"--{name}-listen=127.0.0.1:{ports[name]}" for name in ports)]
     await node.start(ports=ports)
 
 
@@ -227,6 +233,28 @@ async def test_a_node_that_cannot_vote_uses_the_roles_of_the_others(
     await first.until_status(lambda now: trackers(now) == 2)
     (disk / "filler").unlink()
     await third.until_status(lambda now: now["cluster"]["leader"])
+
+
+async def test_a_node_that_starts_without_free_inodes_opens_its_socket_later(disk: Path) -> None:
+    """Without the socket, root counts as any other user."""
+
+    def lacks_socket(status: dict[str, Any]) -> bool:
+        return SOCKET_FILE in str(status["problems"])
+
+    put_data_on(disk, "a")
+    async with eagle_node(disk.parent / "a", "--cache-reserve=0") as node:
+        await node.terminate()
+        usage = os.statvfs(disk)
+        await run(["mount", "-o", f"remount,nr_inodes={usage.f_files - usage.f_ffree}", str(disk)])
+        await start_with_named_ports(node)
+        assert lacks_socket(await node.status())
+        await run(["mount", "-o", "remount,nr_inodes=1000", str(disk)])
+        await node.until_status(lambda now: not lacks_socket(now))
+        async with ApiClient("http://127.0.0.1:1", socket=disk / "data" / SOCKET_FILE) as api:
+            await api.status()
+        assert await node.terminate() == 0
+        assert "Traceback" not in node.log()
+    assert not (disk / "data" / SOCKET_FILE).exists()
 
 
 @pytest.mark.parametrize("release", RELEASES)
