@@ -535,8 +535,11 @@ class OptionalStore:
         self._overdue: asyncio.Future[Any] | None = None
         """A use that has not ended in time. Until it does, the store is left alone."""
 
-    async def attempt(self, use: Awaitable[T]) -> T | None:
-        """The result of ``use``, or None if the store fails."""
+    async def attempt(self, use: Awaitable[T], *, is_read: bool = False) -> T | None:
+        """The result of ``use``, or None if the store fails.
+
+        A read proves no recovery: it succeeds on a full disk too.
+        """
         if self._overdue is not None and not self._overdue.done():
             if isinstance(use, Coroutine):
                 use.close()
@@ -556,7 +559,7 @@ class OptionalStore:
                 log.warning("cannot save %s: %s", self._what, error)
             self._is_working = False
             return None
-        if not self._is_working:
+        if not self._is_working and not is_read:
             log.info("saving %s again", self._what)
-        self._is_working = True
+            self._is_working = True
         return result

@@ -543,7 +543,7 @@ class AuthorizationStore(AnswerStore):
             return [row for each in keys for row in select(connection, _Row, query, *each)]
 
         await self._flush()
-        rows = await self._optional.attempt(self.read(work))
+        rows = await self._optional.attempt(self.read(work), is_read=True)
         if rows is None:
             return None
         for decided_at, size in rows:

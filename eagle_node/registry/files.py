@@ -229,7 +229,7 @@ class FileStore(AnswerStore):
     async def git_blob(self, file: FileRef) -> FileDigest | None:
         """The digest of a file with a `FileRef.git_blob`. An error counts as a miss."""
         unsaved = self._unsaved_git_blobs.rows.get(file.name)
-        return unsaved or await self._attempt(self.last_fetch(file.name))
+        return unsaved or await self._attempt(self.last_fetch(file.name), is_read=True)
 
     async def git_blob_digests(self, files: Iterable[FileRef]) -> set[Digest]:
         """The digests that `git_blob` finds for ``files``, with one read of the database."""
@@ -237,7 +237,7 @@ class FileStore(AnswerStore):
             return set()
         unsaved = self._unsaved_git_blobs.rows
         digests = {unsaved[name].digest for name in names if name in unsaved}
-        saved = await self._attempt(self._last_fetches(names))
+        saved = await self._attempt(self._last_fetches(names), is_read=True)
         return digests | {file.digest for file, _ in saved or ()}
 
     def record_git_blob(self, file: FileRef, found: FileDigest) -> None:
@@ -251,7 +251,7 @@ class FileStore(AnswerStore):
     async def was_wrong(self, digest: Digest) -> bool:
         """Whether `record_wrong` has recorded the blob. An error counts as no."""
         query = "SELECT 1 FROM wrong WHERE digest = ?"
-        row = await self._attempt(self._row(tuple[int], query, digest))
+        row = await self._attempt(self._row(tuple[int], query, digest), is_read=True)
         return row is not None
 
     async def record_wrong(self, digest: Digest) -> None:

@@ -136,7 +136,7 @@ class ManifestStore(AnswerStore):
                 digest=digest, media_type=media_type, size=len(body), body=body, source="cache"
             )
 
-        return await self._in_turn(registry, partial(self.read, work))
+        return await self._in_turn(registry, partial(self.read, work), is_read=True)
 
     async def put(self, manifest: Manifest, registry: str) -> None:
         """Store a verified manifest from ``registry``, and evict others above the limit."""
@@ -204,12 +204,15 @@ class ManifestStore(AnswerStore):
             tag,
             _MAX_RESPONSES,
         )
+        rows = await self._in_turn(repository.registry, read, is_read=True)
         return [
             TagResponse(digest, media_type, frozenset(accepts.split()))
-            for digest, media_type, accepts in await self._in_turn(repository.registry, read) or ()
+            for digest, media_type, accepts in rows or ()
         ]
 
-    async def _in_turn(self, registry: str, use: Callable[[], Awaitable[T]]) -> T | None:
+    async def _in_turn(
+        self, registry: str, use: Callable[[], Awaitable[T]], *, is_read: bool = False
+    ) -> T | None:
         """The database's queue has few uses of each registry, so a flood delays no other.
 
         None if the store fails, or if its answers were withdrawn while ``use`` waited.
@@ -218,7 +221,7 @@ class ManifestStore(AnswerStore):
         async with self._turns.setdefault(registry, asyncio.Semaphore(_MAX_QUEUED)):
             if self._withdrawn != withdrawn:
                 return None
-            return await self._optional.attempt(use())
+            return await self._optional.attempt(use(), is_read=is_read)
 
 
 Query = ManifestQuery | DocumentQuery

@@ -257,6 +257,22 @@ async def test_a_node_that_starts_without_free_inodes_opens_its_socket_later(dis
     assert not (disk / "data" / SOCKET_FILE).exists()
 
 
+async def test_a_read_on_a_full_disk_is_not_logged_as_a_recovery(
+    disk: Path, here: Site[Origin]
+) -> None:
+    put_data_on(disk, "a")
+    node = await here.node("a")
+    await node.terminate()
+    await start_on_full_disk(node, disk)
+    for name in ("one", "two"):
+        await ScriptedImage(here.registry, name, sizes=[MIB]).pull(node)
+    assert node.log().count("cannot save manifests") == 1
+    assert "saving manifests again" not in node.log()
+    (disk / "filler").unlink()
+    await ScriptedImage(here.registry, "three", sizes=[MIB]).pull(node)
+    await node.until_logged("saving manifests again")
+
+
 @pytest.mark.parametrize("release", RELEASES)
 async def test_a_node_is_upgraded_on_a_full_disk(disk: Path, release: str) -> None:
     """It reads the old databases, and migrates their files once there is room."""
