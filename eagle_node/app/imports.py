@@ -28,6 +28,7 @@ async def start_imports(parts: Parts) -> ImportService | None:
     catalog = parts.catalog
     exchange = Exchange(catalog, parts.replica_finder.members)
     replicas = Replicas(catalog, parts.replica_finder, exchange, parts.manager)
+    parts.stack.push_async_callback(catalog.retry_save)
     tasks = await parts.open(TaskSet())
 
     def record_keys(keys: KeyRing) -> None:

@@ -185,6 +185,11 @@ class Catalog:
             else:
                 self.problem = ""
 
+    async def retry_save(self) -> None:
+        """Call `save` again if it has failed."""
+        if self.problem:
+            await self.save()
+
     def _checked(
         self, entries: Iterable[Entry], encoded: Mapping[Digest, bytes]
     ) -> tuple[dict[str, Entry], dict[Digest, bytes]]:

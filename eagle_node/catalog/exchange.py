@@ -196,8 +196,7 @@ class Exchange:
                 random_at = monotonic() + _ANTI_ENTROPY_S
                 due.update(random.sample(others, min(1, len(others))))
             failed = await self._exchange_with(due)
-            if self._catalog.problem:
-                await self._catalog.save()
+            await self._catalog.retry_save()
             await wait_for_event(self._woken, _RETRY_S if failed else _ANTI_ENTROPY_S)
 
     async def tell_all(self) -> list[Node]:

@@ -26,6 +26,7 @@ from eagle_node.common.sqlite import Database
 from eagle_node.storage.conformance import chunked
 from eagle_node.storage.obstore import ObstoreStorage, open_file
 from eagle_node.tracker.client import TrackerClient
+from tests.integration.catalog.commands import imported
 from tests.integration.cli.test_doctor import DOCTOR
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
@@ -271,6 +272,23 @@ async def test_a_read_on_a_full_disk_is_not_logged_as_a_recovery(
     (disk / "filler").unlink()
     await ScriptedImage(here.registry, "three", sizes=[MIB]).pull(node)
     await node.until_logged("saving manifests again")
+
+
+async def test_imports_outlast_a_rotation_on_a_full_disk(disk: Path) -> None:
+    """The node stops as soon as there is room. A catalog of the former key would be set aside."""
+    put_data_on(disk, "a")
+    image = random_image(disk.parent / "image", [MIB])
+    key = disk.parent / "cluster.key"
+    flags = (*ELECTED, *cluster_key(key), "--cache-reserve=0")
+    async with eagle_node(disk.parent / "a", *flags) as node:
+        await imported(node, image.layout, f"{NAME}/{REPOSITORY}:latest")
+        fill(disk)
+        cluster_key(disk.parent / "new.key")
+        (disk.parent / "new.key").replace(key)
+        await node.until_status(lambda now: "catalog: No space left" in str(now["problems"]))
+        (disk / "filler").unlink()
+        await node.restart()
+        await pull_image(node, image)
 
 
 @pytest.mark.parametrize("release", RELEASES)
