@@ -161,7 +161,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     def _image_remedy(self, image: str, why: str, login: str) -> str:
         if remedy := remedy_for(why):
             return remedy
-        if why == self.cache.problem or "the cache " in why:
+        if f"the disk of {self.data_dir}" in why or "the cache " in why:
             return "make room on the disk, or raise --cache-size"
         if REPOSITORY_RULES in why:
             return f"correct the image's name, or {REPOSITORY_RULES}"

@@ -431,7 +431,7 @@ class Cluster:
         found: list[Finding] = []
         if leases.state.last_error:
             text = f"cannot vote or hold roles: {leases.state.last_error}"
-            remedy = f"make room on the disk of {config.data_dir}, or restart the node"
+            remedy = f"make room on the disk of {config.data_dir}, or repair it; the node retries"
             found.append(warning("cluster", text, remedy))
         elif not leases.state.is_available:
             found.append(leases.why_unavailable())

@@ -190,7 +190,10 @@ async def test_a_node_that_starts_on_a_full_disk_does_not_vote(
     await node.terminate()
     await start_on_full_disk(node, disk)
     await node.until_logged("this node does not vote")
-    assert (await node.status())["cluster"]["leader"] is None
+    status = await node.until_status(lambda now: "cannot vote" in str(now["problems"]))
+    assert status["cluster"]["leader"] is None
+    (problem,) = (each for each in status["problems"] if "cannot vote" in each["text"])
+    assert "restart" not in problem["remedy"]
     await make_room(node, disk, here.registry)
     assert (await node.status())["cluster"]["term"] > before["cluster"]["term"]
 

@@ -58,6 +58,13 @@ async def test_an_image_that_cannot_be_pulled_is_a_warning(tmp_path: Path) -> No
     assert "no such tag" in problem.text
 
 
+async def test_an_image_that_a_full_disk_has_refused_needs_room(tmp_path: Path) -> None:
+    """The free space has changed since then, and with it the text of the disk's problem."""
+    why = f"the disk of {tmp_path}/cache is full: 0 B are free, and 1.0 GiB are reserved"
+    (problem,) = await problems(tmp_path, nginx=why)
+    assert "make room" in problem.remedy
+
+
 async def test_a_problem_that_quotes_bytes_other_than_utf8_can_be_sent(tmp_path: Path) -> None:
     found = await problems(tmp_path, nginx="cannot read /caf\udce9")
     assert "/caf\ufffd" in msgspec.json.encode(found).decode()
