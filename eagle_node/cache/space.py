@@ -171,14 +171,17 @@ class Space:
         """Pin or unpin verified blobs at once, across restarts. False: none of them is cached.
 
         Pinned blobs count against the limit, so they can leave no space for new ones. Raises
-        `Unavailable` if the index cannot be written.
+        `Unavailable` if the index cannot be written. The change then holds in memory.
         """
         pins = () if pinned else self._inventory.pins
         if not (known := [each for each in digests if each in self._blobs or each in pins]):
             return False
         for digest in known:
             self._inventory.set_pin(digest, is_pinned=pinned)
-        await self._index.pin(*known, pinned=pinned)
+        try:
+            await self._index.pin(*known, pinned=pinned)
+        except Unavailable as error:
+            raise Unavailable(f"{error}; the change lasts until the node restarts") from error
         self.trim()
         return True
 

@@ -294,6 +294,25 @@ async def test_imports_outlast_a_rotation_on_a_full_disk(disk: Path) -> None:
         await pull_image(node, image)
 
 
+async def test_a_pin_that_a_full_disk_refuses_says_how_long_it_lasts(
+    disk: Path, here: Site[Origin]
+) -> None:
+    put_data_on(disk, "a")
+    node = await here.node("a")
+    digest = here.registry.add_random(MIB)
+    await pull_blob(node, digest)
+    await node.until_cached(1)
+    assert (
+        await http.request("POST", f"{node.api_url}/v1/blobs/{digest}/pin", json={})
+    ).status == 200
+    await node.terminate()
+    await start_on_full_disk(node, disk)
+    answer = await http.request("POST", f"{node.api_url}/v1/blobs/{digest}/unpin", json={})
+    assert answer.status == 503
+    assert "the change lasts until the node restarts" in answer.text
+    assert not any(each["pinned"] for each in (await node.api("/v1/blobs"))["blobs"])
+
+
 @pytest.mark.parametrize("release", RELEASES)
 async def test_a_node_is_upgraded_on_a_full_disk(disk: Path, release: str) -> None:
     """It reads the old databases, and migrates their files once there is room."""
