@@ -280,7 +280,7 @@ async def serve_nodes(
     if identity is None or parts.key_file is None:
         await serve_peer_port(parts, app)
         return
-    keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker)
+    keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker, parts.catalog)
     keys.add_to(app)
     if imports is not None:
         imports.exchange.add_to(app)

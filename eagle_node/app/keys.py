@@ -10,6 +10,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from eagle_node.app.identity import advertised_host
+from eagle_node.catalog.catalog import Catalog
 from eagle_node.common import json
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.net import Address, is_loopback
@@ -21,12 +22,14 @@ from eagle_node.download.own_node import OwnNode
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile, KeyRing, format_keys
 from eagle_node.security.join import JoinToken, Welcome, answer_join
+from eagle_node.security.removal import key_ids
 from eagle_node.security.rotation import (
     NODES_PATH,
     STEP_PATH,
     KeyHolder,
     Rotation,
     RotationInProgress,
+    Step,
     StepRequest,
 )
 from eagle_node.tracker.client import TrackerClient
@@ -45,12 +48,14 @@ class KeyService:
         identity: NodeIdentity,
         own: OwnNode,
         tracker: TrackerClient,
+        catalog: Catalog,
     ) -> None:
         self._config = config
         self._file = file
         self._identity = identity
         self._own = own
         self._tracker = tracker
+        self._catalog = catalog
         self._rotation = Rotation()
         self._one_step = asyncio.Lock()
 
@@ -126,16 +131,25 @@ class KeyService:
             try:
                 keys = self._rotation.take(step, self._file.keys, monotonic())
                 if keys != self._file.keys:
-                    await self._store(keys)
+                    await self._store(step.step, keys)
             except RotationInProgress as error:
                 return web.Response(status=423, text=str(error))
             except UsageError as error:
                 return web.Response(status=409, text=str(error))
         return web.Response(status=204)
 
-    async def _store(self, keys: KeyRing) -> None:
+    async def _store(self, step: Step, keys: KeyRing) -> None:
         try:
+            if step is Step.ACCEPT:
+                await self._record_in_catalog(keys)
             await self._file.store(keys)
         except UsageError:
             self._rotation = Rotation()
             raise
+
+    async def _record_in_catalog(self, keys: KeyRing) -> None:
+        """Raises `UsageError`. A start sets a catalog aside that names none of the keys."""
+        await self._catalog.use_keys(key_ids(keys))
+        await self._catalog.retry_save()
+        if problem := self._catalog.problem:
+            raise UsageError(f"its imports would be lost: {problem}; make room on that disk")

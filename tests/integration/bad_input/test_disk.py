@@ -277,7 +277,32 @@ async def test_a_read_on_a_full_disk_is_not_logged_as_a_recovery(
     await node.until_logged("saving manifests again")
 
 
-async def test_imports_outlast_a_rotation_on_a_full_disk(disk: Path) -> None:
+async def test_a_rotation_is_refused_until_the_imports_can_be_saved(disk: Path) -> None:
+    """The key file is on another disk. A catalog of the former key would be set aside."""
+    put_data_on(disk, "a")
+    image = random_image(disk.parent / "image", [MIB])
+    key = disk.parent / "cluster.key"
+    port = free_port()
+    options = f'data-dir = "{disk}/data"\ncluster-key-file = "{key}"\npeer-port = {port}'
+    config = f"--config={write(disk.parent / 'node.toml', options)}"
+    rotate = [*EAGLE_NODE, "keys", "rotate", config]
+    flags = (*ELECTED, *cluster_key(key), f"--peer-port={port}", "--cache-reserve=0")
+    async with eagle_node(disk.parent / "a", *flags) as node:
+        await imported(node, image.layout, f"{NAME}/{REPOSITORY}:latest")
+        former = key.read_text()
+        fill(disk)
+        with pytest.raises(CommandFailed, match="catalog: No space left on device; make room"):
+            await run(rotate)
+        assert key.read_text() == former
+        (disk / "filler").unlink()
+        await run(rotate)
+        assert former not in key.read_text()
+        await node.kill()
+        await node.start()
+        await pull_image(node, image)
+
+
+async def test_imports_outlast_a_new_key_file_on_a_full_disk(disk: Path) -> None:
     """The node stops as soon as there is room. A catalog of the former key would be set aside."""
     put_data_on(disk, "a")
     image = random_image(disk.parent / "image", [MIB])
