@@ -70,6 +70,11 @@ def _no_repository(_: BlobRef) -> None:
     return None
 
 
+def denies_repository(denial: Denied) -> bool:
+    """Whether ``denial`` covers the whole repository, and not only the name that was requested."""
+    return denial.status in _REPOSITORY_DENIALS or denial.code == _HIDDEN_REPOSITORY
+
+
 class _Scope(Struct, frozen=True):
     """All that a refusal of the whole repository covers."""
 
@@ -409,7 +414,7 @@ class AuthorizationCache:
             self.revoke(blob, login, denial)
         if is_expired:
             self._token_scopes.pop(self._token_scope(blob.repository, credentials), None)
-        is_of_repository = denial.status in _REPOSITORY_DENIALS or denial.code == _HIDDEN_REPOSITORY
+        is_of_repository = denies_repository(denial)
         if self._store is not None:
             self._store.revoke(blob, credentials, with_repository=is_of_repository)
         key = self.key(blob, credentials)

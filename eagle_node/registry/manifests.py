@@ -28,7 +28,12 @@ from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.sqlite import AnswerStore, OptionalStore, parsing_rows, row_checksum
 from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.values import Digest, digest_of, parse_digest
-from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache, ManifestQuery
+from eagle_node.registry.authorization import (
+    DENIAL_STATUSES,
+    AuthorizationCache,
+    ManifestQuery,
+    denies_repository,
+)
 from eagle_node.registry.documents import DocumentQuery, Revocation
 from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
@@ -460,15 +465,20 @@ class ManifestCache:
         return stored and replace(stored, age_s=permission.age_s)
 
     async def _revoke(self, query: Query, denial: Denied) -> None:
-        """Revoke the client's permissions for the digest, or for all digests of the tag."""
+        """Revoke the client's permissions for the digest, or for all digests of the tag.
+
+        The 404 for an unknown tag revokes nothing. On a full disk, any revocation ends all stored
+        permissions.
+        """
         match _revocation(query, denial):
             case "nothing":
                 return
             case "document" if denial.status in DENIAL_STATUSES:
                 denial = Denied(str(denial), status=404, code="")  # it covers no other name
         digests = await self._last_digests(query, any_accept=True)
-        # The denial of the repository is recorded even if no digest is known.
-        for digest in digests or [_UNKNOWN]:
+        if not digests and denies_repository(denial):
+            digests = [_UNKNOWN]
+        for digest in digests:
             self.authorizations.revoke(query.permission(digest), query.credentials, denial)
 
     async def _last_digests(self, query: Query, any_accept: bool = False) -> list[Digest]:

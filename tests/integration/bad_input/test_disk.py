@@ -501,6 +501,24 @@ async def test_a_revocation_on_a_full_disk_outlasts_a_restart(
         assert (await http.get(blob_url(node, digest))).status == expected
 
 
+async def test_a_404_for_an_unknown_tag_on_a_full_disk_ends_no_permission(disk: Path) -> None:
+    """`keep` and podman get one for each image without a signature."""
+    image = files_image(disk.parent / "image", [MIB])
+    put_data_on(disk, "a")
+    async with site(disk.parent, "--cache-reserve=0", image=image) as here:
+        node = await here.node("a", f"--keep={NAME}/{REPOSITORY}:latest")
+        await node.until_status(lambda now: now["kept"][0]["state"] == "kept")
+        for each in image.blobs:  # or the cache makes room
+            await http.request("POST", f"{node.api_url}/v1/blobs/{each.digest}/pin", json={})
+        await node.terminate()
+        await start_on_full_disk(node, disk)
+        await node.until_status(lambda now: now["kept"][0]["state"] == "kept")
+        await node.terminate()
+        await here.registry.process.kill()
+        await start_on_full_disk(node, disk)
+        await pull_image(node, image)
+
+
 async def test_a_changed_file_is_noticed_on_a_full_disk(disk: Path, here: Site[Origin]) -> None:
     put_data_on(disk, "a")
     server = FileServer()
