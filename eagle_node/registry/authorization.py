@@ -490,6 +490,8 @@ class AuthorizationStore(AnswerStore):
         the time of its denial."""
         self._failed_at = -math.inf
         """When a revocation was last not written. It may concern any earlier permission."""
+        self._saved_failed_at = -math.inf
+        """The one that the key file has."""
         self._password_hashes = BoundedDict[bytes, bytes](1024)
         """Only the database thread uses them."""
         self._wake = asyncio.Event()
@@ -498,15 +500,21 @@ class AuthorizationStore(AnswerStore):
         self._tasks = TaskSet()
 
     async def __aenter__(self) -> Self:
-        self._secret, failed_at = await asyncio.to_thread(self._key_file.load)
-        self._failed_at = min(failed_at, self._clock())  # the clock may have been set back
+        self._secret, self._failed_at = await asyncio.to_thread(self._key_file.load)
+        self._saved_failed_at = self._failed_at
         await super().__aenter__()
+        if self._failed_at > self._clock():  # the clock was set back, so any row may be older
+            with suppress(Unavailable):
+                await self.forget()
+                self._failed_at = self._clock()
+                self._wake.set()
         self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
         return self
 
     async def __aexit__(self, *error: object) -> None:
         await self._tasks.cancel()
         await self._flush()
+        await self._save_failure()
         await super().__aexit__(*error)
 
     def allowed(
@@ -562,6 +570,7 @@ class AuthorizationStore(AnswerStore):
             await self._wake.wait()
             await asyncio.sleep(_BATCH_S)
             await self._flush()
+            await self._save_failure()
 
     async def _flush(self) -> None:
         self._wake.clear()
@@ -595,9 +604,19 @@ class AuthorizationStore(AnswerStore):
             at is None or isinstance(resource, _Scope) for (resource, _), (at, _) in pending.items()
         )
         if has_failed and has_revocation:
-            self._failed_at = self._clock()
-            save = asyncio.to_thread(self._key_file.save_failure, self._failed_at)
-            await self._optional_key_file.attempt(save)
+            self._failed_at = max(self._failed_at, self._clock())
+            self._wake.set()
+
+    async def _save_failure(self) -> None:
+        """Write a new `_failed_at`. No request waits for that, because the disk may stall."""
+        if (failed_at := self._failed_at) == self._saved_failed_at:
+            return
+
+        def save() -> None:
+            self._key_file.save_failure(failed_at)
+            self._saved_failed_at = failed_at
+
+        await self._optional_key_file.attempt(asyncio.to_thread(save))
 
     def _row_key(self, resource: BlobRef | _Scope, identity: Credentials) -> bytes:
         text = "\0".join(resource.permission_key).encode("utf-8", "surrogateescape")

@@ -23,6 +23,10 @@ from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.cli.node_api import read_ports, running_node
 from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database
+from eagle_node.common.values import digest_of
+from eagle_node.registry.authorization import AuthorizationStore
+from eagle_node.registry.credentials import ANONYMOUS
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.storage.conformance import chunked
 from eagle_node.storage.obstore import ObstoreStorage, open_file
 from eagle_node.tracker.client import TrackerClient
@@ -610,6 +614,17 @@ async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
                 await node.until_status(has_disk_problem)
                 assert await http.answers(f"{node.api_url}/readyz")
         assert "Traceback" not in seeder.log() + host.log()
+
+
+async def test_a_request_waits_only_once_for_a_revocation_on_a_stalled_disk(ext4: Path) -> None:
+    """Each wait takes 3 s, and the clients of a hub give up after 10."""
+    revoked = BlobRef(Repository(NAME, REPOSITORY), digest_of(b"revoked"))
+    async with AuthorizationStore(ext4, limit_s=60) as store:
+        store.allowed(revoked, ANONYMOUS)
+        assert await store.get(revoked, ANONYMOUS) is not None
+        async with stalled(ext4), asyncio.timeout(5.9):
+            store.revoke(revoked, ANONYMOUS)
+            assert await store.get(revoked, ANONYMOUS) is None
 
 
 async def test_a_blob_store_on_a_stalled_disk_fails_the_start(ext4: Path) -> None:

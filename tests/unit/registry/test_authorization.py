@@ -314,6 +314,29 @@ async def test_a_denial_counts_even_if_it_cannot_be_written(env: Setup) -> None:
         assert [await store.get(blob, TOKEN) for blob in (BLOB, SIBLING)] == [None, stored(None)]
 
 
+@pytest.mark.parametrize("is_corrected", [True, False], ids=["was behind", "had been ahead"])
+async def test_a_clock_that_is_set_back_ends_only_permissions_from_before_a_lost_denial(
+    env: Setup, is_corrected: bool
+) -> None:
+    """A host without a battery starts with an old time."""
+    abort = "CREATE TRIGGER full BEFORE DELETE ON permission BEGIN SELECT RAISE(ABORT, ''); END"
+    env.now += 1000
+    async with env.store() as store:
+        store.allowed(BLOB, TOKEN, age_s=1)
+        assert await store.get(BLOB, TOKEN) is not None
+        await store.write(lambda connection: connection.execute(abort))
+        store.revoke(BLOB, TOKEN)
+        assert await store.get(BLOB, TOKEN) is None
+        await store.write(lambda connection: connection.execute("DROP TRIGGER full"))
+    env.now -= 1000
+    async with env.store() as store:
+        env.now += 1001 if is_corrected else 1
+        assert await store.get(BLOB, TOKEN) is None
+        store.allowed(SIBLING, TOKEN)
+    async with env.store() as store:
+        assert [await store.get(blob, TOKEN) for blob in (BLOB, SIBLING)] == [None, stored(None)]
+
+
 async def test_a_permission_that_cannot_be_written_ends_no_other(env: Setup) -> None:
     abort = "CREATE TRIGGER full BEFORE INSERT ON permission BEGIN SELECT RAISE(ABORT, ''); END"
     async with env.store() as store:
