@@ -330,27 +330,30 @@ class ManifestCache:
         """
         if not _is_for_referrers(query):
             return await fresh
-        absent = partial(self._stale_404, query)
+        absent = partial(self._stale_404, query, f"registry {query.registry} is slow to answer")
         try:
             found: Manifest | Denied = await self.authorizations.wait(
                 query.repository, fresh, absent
             )
         except EagleError as error:
-            if is_outage(error) and (denial := await absent()) is not None:
+            if is_outage(error) and (denial := await self._stale_404(query, str(error))):
                 raise denial from error
             raise
         if isinstance(found, Denied):
             raise found
         return found
 
-    async def _stale_404(self, query: ManifestQuery) -> Denied | None:
-        """The 404 that this client got within ``--stale-if-error``, if it has no stale manifest."""
+    async def _stale_404(self, query: ManifestQuery, cause: str) -> Denied | None:
+        """The 404 that this client got within ``--stale-if-error``, unless the tag has appeared."""
+        if (query.repository, query.reference) in self._written:
+            return None
         credentials = await self._source.effective_credentials(query.registry, query.credentials)
         if await self.authorizations.get_stale(_absence(query), credentials) is None:
             return None
-        if await self._stale(replace(query, credentials=credentials)) is not None:
-            return None
-        why = f"the registry is unavailable; it had no manifest {query} when it last answered"
+        for digest in await self._last_digests(query, any_accept=True):
+            if await self.authorizations.get_stale(query.permission(digest), credentials):
+                return None  # the 404 has revoked earlier permissions, so this one is newer
+        why = f"{cause}; it had no manifest {query} when it last answered"
         return Denied(why, status=404, code="MANIFEST_UNKNOWN")
 
     async def _immutable(self, query: Query) -> Manifest | None:

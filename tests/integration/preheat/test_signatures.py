@@ -23,7 +23,7 @@ from tests.support import MIB, http
 from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import run
-from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, refusal
 from tests.support.site import Site, scripted_site
 from tests.support.waiting import until
 
@@ -151,6 +151,25 @@ async def test_a_registry_that_hangs_does_not_hold_back_the_last_answer_for_a_si
             assert (await http.get(manifest_url(node, tag), headers=accept)).status == status
         await until_kept(node)
     assert "its signatures may be missing" not in node.log()
+
+
+@pytest.mark.parametrize("method", ["HEAD", "PUT"])
+async def test_the_404_for_a_signature_ends_when_the_client_sees_or_pushes_one(
+    here: Site[Origin], method: str
+) -> None:
+    """After a 404, cosign would replace the signatures instead of adding one."""
+    tag = signature_tag(IMAGE)
+    node = await here.node("a", "--tag-ttl=0")
+    url = manifest_url(node, tag)
+    here.registry.always(tag, Behaviour(status=404))
+    assert (await http.get(url)).status == 404
+    here.registry.always(tag, Behaviour(status=503))
+    assert "answered 503" in await refusal(url, status=404)
+    digest = digest_of(ATTACHMENT.body)
+    here.registry.always(tag, Behaviour(headers={"Docker-Content-Digest": digest}))
+    assert (await http.request(method, url)).status == 200
+    here.registry.always(tag, Behaviour(status=503))
+    assert (await http.get(url)).status == 502
 
 
 async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(
