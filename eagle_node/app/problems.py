@@ -26,7 +26,7 @@ from eagle_node.common.net import bound_address, interface_addresses, is_loopbac
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.wire import IncompatibleNodes
 from eagle_node.hub.names import is_model
-from eagle_node.preheat.keeper import Keeper
+from eagle_node.preheat.keeper import UNKNOWN_LABELS, Keeper
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.endpoints import REPOSITORY_RULES
 from eagle_node.registry.health import remedy_for
@@ -161,12 +161,14 @@ class Problems(Struct, frozen=True, kw_only=True):
     def _image_remedy(self, image: str, why: str, login: str) -> str:
         if remedy := remedy_for(why):
             return remedy
+        if why.startswith(UNKNOWN_LABELS):
+            return "repair the file that --labels-file names"
         if f"the disk of {self.data_dir}" in why or "the cache " in why:
             return "make room on the disk, or raise --cache-size"
         if REPOSITORY_RULES in why:
             return f"correct the image's name, or {REPOSITORY_RULES}"
         failing = {each.registry for each in self.upstream.health.failures()}
-        if image.partition("/")[0] in failing:
+        if image.partition("/")[0] in failing or " answered 5" in why:
             return _CHECK_REGISTRY
         return f"correct the image's name or tag, or {login}"
 

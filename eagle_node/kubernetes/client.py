@@ -18,7 +18,7 @@ MIRROR = "eagle-node/Mirror"
 JOINED = "eagle-node/Joined"
 """Pod condition: the node has found the other nodes."""
 KEPT = "eagle-node/Kept"
-"""Pod condition: all entries of ``keep`` for this host are in the cache."""
+"""Pod condition: all entries of ``keep`` for this host are cached, and none has failed."""
 _TIMEOUT_S = 10.0
 
 

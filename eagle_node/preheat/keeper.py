@@ -52,6 +52,8 @@ _REFRESH_S = 600.0
 """A name is resolved again after about this time, because a tag may have moved."""
 _MAX_RETRY_S = 300.0
 _MAX_ERROR = 250
+UNKNOWN_LABELS = "the host's labels are unknown"
+"""The start of an entry's error while ``--labels-file`` cannot be read."""
 
 
 class _Item(Struct):
@@ -308,4 +310,4 @@ def _read_labels(path: Path) -> Mapping[str, str]:
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, str])
     except (OSError, msgspec.DecodeError) as error:
-        raise Unavailable(f"the host's labels are unknown: {path}: {error_text(error)}") from error
+        raise Unavailable(f"{UNKNOWN_LABELS}: {path}: {error_text(error)}") from error

@@ -17,7 +17,7 @@ from tests.support.hub import TOKEN, running_hub
 from tests.support.images import push, random_image
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME, Behaviour
-from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_image, refusal
+from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, refusal
 from tests.support.registry import USER
 from tests.support.site import scripted_site, site
 
@@ -31,6 +31,10 @@ def states(status: dict[str, Any]) -> list[str]:
 
 def keep_problems(status: dict[str, Any]) -> list[str]:
     return [each["text"] for each in status["problems"] if each["subject"] == "keep"]
+
+
+def keep_remedies(status: dict[str, Any]) -> list[str]:
+    return [each["remedy"] for each in status["problems"] if each["subject"] == "keep"]
 
 
 async def after_restart(node: Node) -> dict[str, Any]:
@@ -84,6 +88,7 @@ async def test_an_entry_fails_while_its_labels_cannot_be_read(tmp_path: Path) ->
         labels.unlink()
         status = await node.until_status(lambda status: states(status) == ["failed"])
     assert "labels are unknown" in keep_problems(status)[0]
+    assert "--labels-file" in keep_remedies(status)[0]
 
 
 @pytest.mark.parametrize("denial", [401, 404], ids=["revoked login", "deleted tag"])
@@ -138,6 +143,18 @@ async def test_the_remedy_for_a_failure_follows_its_cause(tmp_path: Path) -> Non
     problems = [each for each in status["problems"] if each["subject"] == "keep"]
     for problem, remedy in zip(problems, remedies.values(), strict=True):
         assert remedy in problem["remedy"]
+
+
+async def test_the_remedy_for_a_server_error_blames_neither_name_nor_login(tmp_path: Path) -> None:
+    """That holds for a hub, and for a registry that serves other images."""
+    async with running_hub() as hub, scripted_site(tmp_path, *hub.flags) as here:
+        hub.status = 503
+        here.registry.always("latest", Behaviour(status=503))
+        node = await here.node("a", f"--keep={IMAGE}", "--keep=hf://org/model")
+        await node.until_status(lambda status: states(status) == ["failed"] * 2)
+        await pull_blob(node, here.registry.add_random(MIB))
+        remedies = keep_remedies(await node.status())
+    assert ["curl -v" in each for each in remedies] == [True, True]
 
 
 async def test_a_kept_model_is_served_at_a_port_that_serves_nothing_else(tmp_path: Path) -> None:
