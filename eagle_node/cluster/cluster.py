@@ -484,7 +484,11 @@ class Cluster:
         self._update_roles()
 
     def note_fitness(self, fitness: Fitness) -> None:
-        """Gossip this node's impairments. Its roles move if other nodes are fitter."""
+        """Gossip this node's impairments. Its roles move if other nodes are fitter.
+
+        Call it every few seconds: it also saves the members if the disk has refused them.
+        """
+        self._saved.retry_save()
         for each in sorted(fitness.lasting - self._fitness.lasting):
             log.warning("this node is impaired (%s): it leaves its roles to fitter nodes", each)
         if fitness != self._fitness:

@@ -84,7 +84,7 @@ class SavedMembers:
         """A warning while the latest write has failed."""
         if self._write_error:
             text = f"the members are not saved for the next start: {self._write_error}"
-            remedy = "make room on that disk, or repair it; the next change of a member saves them"
+            remedy = "make room on that disk, or repair it; the node retries"
             yield warning("cluster", text, remedy)
 
     def why_alone(self, failures: Mapping[Address, JoinFailure]) -> list[Finding]:
@@ -116,8 +116,13 @@ class SavedMembers:
         self._successors = successors(own, members)
         self._changed.notify()
 
+    def retry_save(self) -> None:
+        """Have a write that has failed repeated."""
+        if self._write_error:
+            self._changed.notify()
+
     async def run(self) -> None:
-        """Write each change until cancelled. The next `update` repeats a write that has failed."""
+        """Write each change until cancelled."""
         written = None
         async for _ in self._changed.changes():
             wanted = self._successors

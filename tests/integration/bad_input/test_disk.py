@@ -243,6 +243,23 @@ async def test_a_node_that_cannot_vote_uses_the_roles_of_the_others(
     await third.until_status(lambda now: now["cluster"]["leader"])
 
 
+async def test_the_members_are_saved_once_there_is_room(disk: Path, here: Site[Origin]) -> None:
+    """The members do not change meanwhile."""
+
+    def are_unsaved(status: dict[str, Any]) -> bool:
+        return "the members are not saved" in str(status["problems"])
+
+    put_data_on(disk, "a")
+    flags = (*cluster_key(disk.parent / "cluster.key"), UNMEASURED)
+    first = await here.node("a", *ELECTED, *flags)
+    fill(disk)
+    second = await here.node("b", "--role=peer", f"--join={first.seeder_address}", *flags)
+    await first.until_status(are_unsaved)
+    (disk / "filler").unlink()
+    await first.until_status(lambda now: not are_unsaved(now))
+    assert f":{second.port('peer')}" in (disk / "data" / "members.json").read_text()
+
+
 async def test_a_node_that_starts_without_free_inodes_opens_its_socket_later(disk: Path) -> None:
     """Without the socket, root counts as any other user."""
 

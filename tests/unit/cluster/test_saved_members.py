@@ -104,6 +104,6 @@ async def test_a_write_that_fails_is_repeated(
         await until(lambda: "cannot save the members" in caplog.text, what="a warning")
         assert [str(path) in each.text for each in saved.problems()] == [True]
         path.rmdir()
-        saved.update(member(1), [member(2)])
+        saved.retry_save()
         await until(lambda: not list(saved.problems()), what="the end of the warning")
     assert (await loaded(path)).addresses == addresses(2)
