@@ -81,6 +81,8 @@ class Space:
         self._usage_at = -math.inf
         self._usage_query = SingleFlight[None, None]("free space")
         self._deletions = 0
+        self._to_delete: set[Digest] = set()
+        """The blobs whose directories wait for their deletion. Threads change it too."""
         self.on_drop: list[Callable[[Digest], None]] = []
         """Called before the files of a verified blob are deleted."""
 
@@ -226,8 +228,13 @@ class Space:
         return disk.can_punch or self._inventory.can_evict(self._inventory.shortfall(size))
 
     async def create_files(self, digest: Digest, header: Header) -> BlobFiles:
-        """New files, which replace those of a suspended blob. Raises `DiskFailure`."""
+        """New files, which replace those of a suspended or evicted copy. Raises `DiskFailure`.
+
+        That copy may have been evicted for this very blob. Its deletion is then queued behind this
+        work, and must not remove the new files.
+        """
         self._inventory.remove_suspended(digest)
+        self._to_delete.discard(digest)
         if self._inventory.is_short_of_inodes:
             self._evict_bytes(1)
         self._inventory.take(blobs=1)
@@ -439,7 +446,14 @@ class Space:
 
     def _delete(self, digest: Digest, size: int) -> None:
         self._inventory.free(0, blobs=1)
-        self._free(digest, size, lambda: files.remove(self._disk, self._directory(digest)))
+        self._to_delete.add(digest)
+        self._free(digest, size, partial(self._remove_files, digest))
+
+    def _remove_files(self, digest: Digest) -> None:
+        """Delete a blob's directory, unless it has new files by now; blocks."""
+        if digest in self._to_delete:
+            self._to_delete.discard(digest)
+            files.remove(self._disk, self._directory(digest))
 
     def _free(self, digest: Digest, size: int, work: Callable[[], None]) -> None:
         """Start ``work``, which gives ``size`` bytes back to the disk."""

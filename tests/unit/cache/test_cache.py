@@ -419,6 +419,21 @@ async def test_another_origin_opens_a_blob_only_after_it_has_sent_all_of_it(
     assert cache.used == bytes_on_disk(root) == len(DATA)
 
 
+@pytest.mark.parametrize("is_whole", [False, True])
+async def test_a_blob_stays_if_its_former_copy_is_evicted_for_it(
+    root: Path, is_whole: bool
+) -> None:
+    """That copy is from another origin, and has the same directory."""
+    async with make_cache(root, limit=len(DATA) + MIB) as cache:
+        if is_whole:
+            await ingest(cache, DATA)
+        else:
+            await suspend(cache, DATA, ByteRange(0, 5 * MIB // 2))
+        await ingest(cache, DATA, ELSEWHERE)
+        assert await read_back(cache, DIGEST) == DATA
+    assert bytes_on_disk(root) == len(DATA)
+
+
 async def test_an_origin_that_overtakes_the_stored_download_outlasts_a_restart(root: Path) -> None:
     async with make_cache(root) as cache, creating(cache, DATA) as file:
         await ingest(cache, DATA, ELSEWHERE)
