@@ -313,10 +313,10 @@ class NodeControl:
         store = self._parts.external_files
         if store is None or self._cache.has_own_copy(digest):
             if not await self._cache.verify(digest):
-                raise ApiError(
-                    f"{digest} is damaged on disk; that part is fetched again when needed",
-                    status=409,
-                )
+                why = "is damaged on disk; that part is fetched again when needed"
+                if not self._cache.has_own_copy(digest):
+                    why = "has left the cache: it was evicted meanwhile, or damaged (see the log)"
+                raise ApiError(f"{digest} {why}", status=409)
         elif not await store.verify(digest):
             raise ApiError(f"{digest} is damaged in its external file; it is not used", status=409)
         return "the digest matches"

@@ -15,8 +15,8 @@ from tests.support.images import many_layers_image, push, random_image
 from tests.support.node import eagle_node
 from tests.support.origin import NAME
 from tests.support.process import CommandFailed
-from tests.support.pulls import REPOSITORY, pull_image
-from tests.support.site import site
+from tests.support.pulls import REPOSITORY, pull_blob, pull_image
+from tests.support.site import scripted_site, site
 from tests.support.waiting import until_value
 
 
@@ -131,3 +131,17 @@ async def test_a_non_loopback_api_needs_a_token(tmp_path: Path) -> None:
     with pytest.raises(CommandFailed, match="--api-token-file"):
         async with eagle_node(tmp_path, "--api-listen", "0.0.0.0:0"):
             pass
+
+
+async def test_verify_does_not_blame_the_disk_for_an_eviction(tmp_path: Path) -> None:
+    """The eviction may also come too early or too late. The blob is checked in several steps."""
+    async with scripted_site(tmp_path) as here:
+        digest = here.registry.add_random(129 * MIB)
+        node = await here.node("a")
+        api = await here.enter(ApiClient(node.api_url))
+        await pull_blob(node, digest)
+        await received(api, "download-finished", 1)
+        verified, _ = await asyncio.gather(
+            api.act(digest, "verify"), api.act(digest, "evict"), return_exceptions=True
+        )
+        assert "damaged on disk" not in str(verified)
