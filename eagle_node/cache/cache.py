@@ -256,8 +256,8 @@ class BlobCache:
     ) -> BlobHandle | None:
         """The whole or partial blob that came from one of ``origins``; None is a miss.
 
-        Without ``origins`` it is the verified blob, wherever it came from. A disk that fails causes
-        a miss. Raises `Overloaded` if no thread can start.
+        Without ``origins`` it is the verified blob, wherever it came from: the stored one, if there
+        is one. A disk that fails causes a miss. Raises `Overloaded` if no thread can start.
         """
         is_allowed = origins is None or self.origins.came_from(digest, origins)
 
@@ -267,7 +267,10 @@ class BlobCache:
                 for file in self._open.of(digest)
                 if (is_allowed and file.is_verified) or file.origin in (origins or ())
             )
-            return next(filter(self._is_usable, allowed), None)
+            usable = filter(self._is_usable, allowed)
+            if origins is None and digest in self:
+                usable = filter(self._is_stored, usable)
+            return next(usable, None)
 
         with suppress(DiskFailure), self._pending.opening(digest) as for_waiters:
             while (file := find()) is None and digest in self._file_work:
@@ -384,6 +387,10 @@ class BlobCache:
                 listener(digest)
         is_stored = digest in self or self._open.cache_file(digest) is not None
         await self.origins.add_download(digest, file.origin, is_stored=is_stored)
+
+    def _is_stored(self, file: BlobFile) -> bool:
+        """Whether the bytes of ``file`` stay after its close, here or in an external file."""
+        return self.is_kept(file) or self._open.location_of(file) is Location.EXTERNAL
 
     def _is_usable(self, file: BlobFile) -> bool:
         """Whether a new client may read ``file``. A damaged one needs a writable disk."""
@@ -571,8 +578,7 @@ class BlobCache:
         with ExitStack() as handles:
             opened = await self.open_for_upload(digest, self.size(digest))
             for file in [handles.enter_context(each).file for each in opened]:
-                is_stored = self.is_kept(file) or self._open.location_of(file) is Location.EXTERNAL
-                if file.is_verified and is_stored:
+                if file.is_verified and self._is_stored(file):
                     return await self._scrub(file, rate)
         self._disk.check()
         return False

@@ -434,6 +434,17 @@ async def test_a_blob_stays_if_its_former_copy_is_evicted_for_it(
     assert bytes_on_disk(root) == len(DATA)
 
 
+async def test_the_stored_blob_is_verified_while_another_origin_has_a_file(
+    cache: BlobCache,
+) -> None:
+    await ingest(cache, DATA)
+    async with creating(cache, DATA, ELSEWHERE) as file:
+        await complete(cache, file, DATA)
+        assert await cache.verify(DIGEST)
+        (cache.directory(DIGEST) / "data").write_bytes(DATA[::-1])
+        assert not await cache.verify(DIGEST)
+
+
 async def test_an_origin_that_overtakes_the_stored_download_outlasts_a_restart(root: Path) -> None:
     async with make_cache(root) as cache, creating(cache, DATA) as file:
         await ingest(cache, DATA, ELSEWHERE)
