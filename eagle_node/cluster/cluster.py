@@ -84,16 +84,22 @@ def role_holders(
     cluster: str,
     *,
     advertisers: Set[NodeId] = frozenset(),
+    has_leader: bool = True,
 ) -> RoleHolders:
     """The members that hold a lease of a role, or have the role fixed by their flags.
 
     If there are none, those of ``advertisers`` count that advertise the role. If there are none
     either, all nodes with the same member list choose the same fallback holders.
+
+    Without a leader, leases do not move. A member whose disk has failed then counts only if it
+    advertises the role, or if no other member can have it.
     """
     holders = {}
     addresses = {}
     for role, count in ROLE_COUNTS.items():
         able = {n: each.meta for n, each in members.items() if role not in each.meta.excluded_roles}
+        if not has_leader:
+            able = {n: meta for n, meta in able.items() if not _declines(meta, role)} or able
         leased = {each.holder for each in leases if role_of(each.name) == role}
         asked = {node for node, meta in able.items() if node in leased or role in meta.fixed_roles}
         if not asked:
@@ -105,6 +111,11 @@ def role_holders(
             asked = asked | {e.holder for e in leases if e.name == VIP and e.holder in able}
         addresses[role] = frozenset(members[node].address for node in asked)
     return RoleHolders(holders, addresses)
+
+
+def _declines(meta: NodeMetadata, role: Role) -> bool:
+    """Whether a member's disk has failed and it does not advertise ``role``."""
+    return Impairment.DISK in meta.impairments and role not in meta.roles
 
 
 def node_metadata(
@@ -605,16 +616,21 @@ class Cluster:
             return
         members = self.members()
         before = self.holders
+        own_meta = self._membership.own.meta
+        state = self.state or LeaseStatus()
         self.holders = role_holders(
             members,
-            self._leases.state.leases if self._leases is not None else (),
+            state.leases,
             self._config.cluster,
             advertisers=set() if self._knows_leases else members.keys() - {self._node_id},
+            has_leader=state.is_available,
         )
         self._gossip_metadata()
         if self.holders != before:
             for callback in self.on_change:
                 callback(self.holders)
+        if not state.is_available and self._membership.own.meta != own_meta:
+            self._update_roles()  # the holders depend on this node's metadata too
 
     def _gossip_metadata(self) -> None:
         """Gossip this node's metadata. It has no elected roles until the leases are known."""

@@ -243,6 +243,38 @@ async def test_a_node_that_cannot_vote_uses_the_roles_of_the_others(
     await third.until_status(lambda now: now["cluster"]["leader"])
 
 
+async def test_a_node_with_room_replaces_the_seeders_if_their_disks_cost_the_quorum(
+    disk: Path, here: Site[Origin]
+) -> None:
+    """Seeders fill their disks first. No leader can move their leases then."""
+
+    def is_seeder_among_three(status: dict[str, Any]) -> bool:
+        states = [each["state"] for each in status["cluster"]["members"]]
+        return states == 3 * ["alive"] and "seeder" in status["node"]["roles"]
+
+    flags = (*cluster_key(disk.parent / "cluster.key"), UNMEASURED)
+    first = await here.node("disk/a", *ELECTED, *flags)
+    joins = ("--role=auto", f"--join={first.seeder_address}", *flags)
+    seeders = first, await here.node("disk/b", *joins)
+    await until_converged(*seeders)
+    third = await here.node("c", *joins)
+    await until_converged(*seeders, third)
+    await third.until_status(lambda now: len(now["cluster"]["voters"]) == 3)
+    await asyncio.gather(*(each.kill() for each in seeders))
+    for each in seeders:
+        each.argv = [*each.argv, f"--join={third.seeder_address}"]  # their own ports change
+        await start_on_full_disk(each, disk)
+    await third.until_status(is_seeder_among_three)
+    for each in seeders:
+        await each.until_status(lambda now: "seeder" not in now["node"]["roles"])
+    digest = here.registry.add_random(MIB)
+    for each in (*seeders, third):
+        await pull_blob(each, digest)
+    assert len(here.registry.gets(digest)) == 1
+    (disk / "filler").unlink()
+    await until_converged(*seeders, third)
+
+
 async def test_the_members_are_saved_once_there_is_room(disk: Path, here: Site[Origin]) -> None:
     """The members do not change meanwhile."""
 

@@ -85,6 +85,19 @@ def test_a_new_node_uses_the_roles_that_others_advertise() -> None:
     assert found.holders == {Role.TRACKER: fallback[Role.TRACKER], Role.SEEDER: {B}}
 
 
+def test_without_a_leader_a_failed_disk_counts_only_for_an_advertised_role() -> None:
+    full = {node: member(node, impairments=("disk",)) for node in ALL}
+    leases = [LeaseRecord("seeder-0", A, 1), LeaseRecord("seeder-1", B, 1)]
+
+    def seeders(members: dict[NodeId, Member], *, has_leader: bool = False) -> set[NodeId]:
+        return set(role_holders(members, leases, "red", has_leader=has_leader).holders[Role.SEEDER])
+
+    assert seeders(full | {C: ALL[C]}, has_leader=True) == {A, B}
+    assert seeders(full | {C: ALL[C]}) == {C}
+    assert seeders(full | {B: member(B, impairments=("disk",), roles=("seeder",))}) == {B}
+    assert seeders(full) == {A, B}
+
+
 def config(**flags: str) -> Config:
     given = {name.replace("_", "-"): [text] for name, text in {"join": "a", **flags}.items()}
     return load(given, file=None, environment={})
