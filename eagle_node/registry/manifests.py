@@ -351,8 +351,8 @@ class ManifestCache:
         if await self.authorizations.get_stale(_absence(query), credentials) is None:
             return None
         for digest in await self._last_digests(query, any_accept=True):
-            if await self.authorizations.get_stale(query.permission(digest), credentials):
-                return None  # the 404 has revoked earlier permissions, so this one is newer
+            if await self.authorizations.get_stale(_confirmation(query, digest), credentials):
+                return None  # the 404 has revoked earlier confirmations, so this one is newer
         why = f"{cause}; it had no manifest {query} when it last answered"
         return Denied(why, status=404, code="MANIFEST_UNKNOWN")
 
@@ -381,8 +381,8 @@ class ManifestCache:
                 if not _is_head(query) or error.status in DENIAL_STATUSES:  # a GET may work
                     self._recent[key] = error.copy()
                 await self._revoke(query, error)
-                if error.status == 404 and _is_for_referrers(query):
-                    self.authorizations.put_allowed(_absence(query), query.credentials)
+                if error.status == 404:
+                    await self._note_absence(query, error)
                 raise
             if found := await self._stale(query):
                 return replace(found, rate_limited=isinstance(error, Denied))
@@ -412,17 +412,37 @@ class ManifestCache:
         for digest in await self._last_digests(query):
             name = query.permission(digest)
             permission = await self.authorizations.get_stale(name, query.credentials)
-            if found := await self._stored(query, digest, permission):
-                age_s = max(found.age_s, await self._tag_age_s(query, digest))
-                return replace(found, stale=True, age_s=age_s)
+            found = await self._stored(query, digest, permission)
+            if found and (tag_age_s := await self._tag_age_s(query, digest)) is not None:
+                return replace(found, stale=True, age_s=max(found.age_s, tag_age_s))
         return None
 
-    async def _tag_age_s(self, query: Query, digest: Digest) -> float:
-        """The time since a tag or branch has led to ``digest``; the longest if that is unknown."""
+    async def _tag_age_s(self, query: Query, digest: Digest) -> float | None:
+        """The time since a tag or branch has led to ``digest``; the longest if that is unknown.
+
+        None if the client has got a 404 for the tag since then.
+        """
         if _is_immutable(query):
             return 0.0
         last = await self.authorizations.get_stale(_confirmation(query, digest), query.credentials)
-        return self.authorizations.max_stale_s if last is None else last.age_s
+        if last is not None:
+            return last.age_s
+        if await self.authorizations.get_stale(_absence(query), query.credentials) is not None:
+            return None
+        return self.authorizations.max_stale_s
+
+    async def _note_absence(self, query: Query, denial: Denied) -> None:
+        """Record the 404 for a known tag, or for one of signatures.
+
+        To revoke the digest's permission is not enough, because pulls by other names renew it.
+        """
+        if not isinstance(query, ManifestQuery) or query.is_digest:
+            return
+        digests = await self._last_digests(query, any_accept=True)
+        for digest in digests:
+            self.authorizations.revoke(_confirmation(query, digest), query.credentials, denial)
+        if digests or _is_for_referrers(query):
+            self.authorizations.put_allowed(_absence(query), query.credentials)
 
     async def _revalidate(self, query: ManifestQuery) -> Manifest | None:
         """The stored manifest, if a HEAD confirms it. None: a GET is needed.
@@ -537,7 +557,7 @@ def _confirmation(query: Query, digest: Digest) -> BlobRef:
 
 def _absence(query: Query) -> BlobRef:
     """The name of a permission that opens nothing, and only dates a 404 for a tag."""
-    return query.permission(digest_of(f"no {query.reference}".encode()))
+    return query.permission(digest_of(f"no {query.reference}".encode("utf-8", "surrogateescape")))
 
 
 def _is_for_referrers(query: Query) -> bool:

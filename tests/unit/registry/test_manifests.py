@@ -246,6 +246,27 @@ async def test_a_deleted_tag_is_revoked_for_every_accept_header(env: Setup) -> N
     assert await env.outcomes(BOTH) == {"down"}
 
 
+@pytest.mark.parametrize(
+    ("name", "expected"), [("v1", "down"), (f"{DIGEST.replace(':', '-')}.sig", 404)]
+)
+async def test_a_pull_by_digest_does_not_bring_a_deleted_tag_back(
+    env: Setup, name: str, expected: str | int
+) -> None:
+    """Only a new answer for the tag does."""
+    tag = replace(TAG, reference=Tag(name), credentials=ALICE)
+    await env.get(tag)
+    env.error = denied(404)
+    env.now += 5
+    assert await env.outcomes(tag) == {404}
+    for pulled, in_outage in ((BY_DIGEST, expected), (tag, "stale")):
+        env.error = None
+        env.now += 11
+        await env.get(pulled)
+        env.error = DOWN
+        env.now += 11
+        assert await outcome(env.cache.or_absent(tag, env.cache.get(tag))) == in_outage
+
+
 async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: Path) -> None:
     path, sizes = tmp_path / "manifests.sqlite", list[int]()
     bodies = [*(b"%d" % number + bytes(MIB - 2) for number in range(10, 50)), bytes(5 * MIB)]
