@@ -140,7 +140,7 @@ class KeyService:
 
     async def _store(self, step: Step, keys: KeyRing) -> None:
         try:
-            if step is Step.ACCEPT:
+            if step is Step.ACCEPT and self._catalog.held:
                 await self._record_in_catalog(keys)
             await self._file.store(keys)
         except UsageError:
@@ -148,7 +148,10 @@ class KeyService:
             raise
 
     async def _record_in_catalog(self, keys: KeyRing) -> None:
-        """Raises `UsageError`. A start sets a catalog aside that names none of the keys."""
+        """A start sets a catalog aside that names none of the keys. Raises `UsageError`.
+
+        Only replicas need this: other nodes get the catalog back from them.
+        """
         await self._catalog.use_keys(key_ids(keys))
         await self._catalog.retry_save()
         if problem := self._catalog.problem:

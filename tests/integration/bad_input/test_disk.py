@@ -30,7 +30,7 @@ from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.storage.conformance import chunked
 from eagle_node.storage.obstore import ObstoreStorage, open_file
 from eagle_node.tracker.client import TrackerClient
-from tests.integration.catalog.commands import imported
+from tests.integration.catalog.commands import holders, imported
 from tests.integration.cli.test_doctor import DOCTOR
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
@@ -202,13 +202,18 @@ async def test_a_node_that_starts_on_a_full_disk_does_not_vote(
     assert (await node.status())["cluster"]["term"] > before["cluster"]["term"]
 
 
+def config_flag(data: Path, key: Path, peer_port: int) -> str:
+    """The flag with which a command finds a node. Its file is beside the key."""
+    options = f'data-dir = "{data}"\ncluster-key-file = "{key}"\npeer-port = {peer_port}'
+    return f"--config={write(key.with_suffix('.toml'), options)}"
+
+
 async def test_commands_find_a_node_that_cannot_list_its_ports(disk: Path) -> None:
     """The key file is on another disk, so the key can be rotated."""
     put_data_on(disk, "a")
     key = disk.parent / "cluster.key"
     port = free_port()
-    options = f'data-dir = "{disk}/data"\ncluster-key-file = "{key}"\npeer-port = {port}'
-    config = f"--config={write(disk.parent / 'node.toml', options)}"
+    config = config_flag(disk / "data", key, port)
     async with eagle_node(disk.parent / "a", *cluster_key(key), f"--peer-port={port}") as node:
         await node.terminate()
         await start_on_full_disk(node, disk)
@@ -336,9 +341,7 @@ async def test_a_rotation_is_refused_until_the_imports_can_be_saved(disk: Path) 
     image = random_image(disk.parent / "image", [MIB])
     key = disk.parent / "cluster.key"
     port = free_port()
-    options = f'data-dir = "{disk}/data"\ncluster-key-file = "{key}"\npeer-port = {port}'
-    config = f"--config={write(disk.parent / 'node.toml', options)}"
-    rotate = [*EAGLE_NODE, "keys", "rotate", config]
+    rotate = [*EAGLE_NODE, "keys", "rotate", config_flag(disk / "data", key, port)]
     flags = (*ELECTED, *cluster_key(key), f"--peer-port={port}", "--cache-reserve=0")
     async with eagle_node(disk.parent / "a", *flags) as node:
         await imported(node, image.layout, f"{NAME}/{REPOSITORY}:latest")
@@ -353,6 +356,30 @@ async def test_a_rotation_is_refused_until_the_imports_can_be_saved(disk: Path) 
         await node.kill()
         await node.start()
         await pull_image(node, image)
+
+
+async def test_a_full_node_without_a_replica_follows_a_rotation(
+    disk: Path, here: Site[Origin]
+) -> None:
+    """Its cache is too small for one. After a restart it gets the catalog back from the replica."""
+    put_data_on(disk, "b")
+    image = random_image(disk.parent / "image", [8 * MIB])
+    key = disk.parent / "a.key"
+    port = free_port()
+    first = await here.node("a", *ELECTED, *cluster_key(key), f"--peer-port={port}", UNMEASURED)
+    await imported(first, image.layout, f"{NAME}/{REPOSITORY}:latest", "--replicas=1")
+    copy = shutil.copy(key, disk.parent / "b.key")
+    joins = ("--role=auto", f"--join={first.seeder_address}", f"--cluster-key-file={copy}")
+    second = await here.node("b", *joins, "--cache-size=4MiB", UNMEASURED)
+    await until_converged(first, second)
+    await until((disk / "data" / "catalog" / "entries.json").exists)
+    fill(disk)
+    await run([*EAGLE_NODE, "keys", "rotate", config_flag(first.directory / "data", key, port)])
+    await second.kill()
+    (disk / "filler").unlink()
+    await second.start()
+    await until(partial(holders, second))
+    await pull_image(second, image)
 
 
 async def test_imports_outlast_a_new_key_file_on_a_full_disk(disk: Path) -> None:
