@@ -20,7 +20,7 @@ from obstore.store import LocalStore
 
 from eagle_node.api.client import ApiClient
 from eagle_node.api.routes import SOCKET_FILE
-from eagle_node.cli.node_api import read_ports, running_node
+from eagle_node.cli.node_api import running_node
 from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database
 from eagle_node.common.values import digest_of
@@ -30,13 +30,19 @@ from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.storage.conformance import chunked
 from eagle_node.storage.obstore import ObstoreStorage, open_file
 from eagle_node.tracker.client import TrackerClient
-from tests.integration.catalog.commands import holders, imported
-from tests.integration.cli.test_doctor import DOCTOR
+from tests.integration.bad_input.support import (
+    DISK,
+    fill,
+    has_disk_problem,
+    make_room,
+    put_data_on,
+    start_on_full_disk,
+    start_with_named_ports,
+)
 from tests.integration.cli.test_get import FileServer, allowing, get
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
-from tests.support.fleet import until_converged
 from tests.support.images import files_image, random_image
 from tests.support.node import (
     ANY_PORT,
@@ -51,43 +57,11 @@ from tests.support.node import (
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
-from tests.support.registry import free_port
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import Site, scripted_site, site
 from tests.support.waiting import until, until_value
 from tests.unit.tracker.builders import blob, holds, node, peers_of, request
 from tests.wire import RELEASES, data_directory, recording
-
-DISK = 20 * MIB
-
-
-@pytest.fixture
-async def disk(tmp_path: Path) -> AsyncIterator[Path]:
-    """A file system of 20 MiB; needs CAP_SYS_ADMIN. No node on it may log a traceback."""
-    directory = tmp_path / "disk"
-    await run(["mount", "--mkdir", "-t", "tmpfs", "-o", f"size={DISK}", "tmpfs", str(directory)])
-    yield directory
-    logs = [path.read_text() for path in directory.glob("*/node.log")]
-    await run(["umount", str(directory)])
-    assert "Traceback" not in "".join(logs)
-
-
-@pytest.fixture
-async def here(disk: Path) -> AsyncIterator[Site[Origin]]:
-    """A node called ``disk/NAME`` has its files on the small disk."""
-    async with scripted_site(disk.parent, "--cache-reserve", "0") as made:
-        yield made
-
-
-def has_disk_problem(status: dict[str, Any]) -> bool:
-    return any(each["subject"] == "disk" for each in status["problems"])
-
-
-def fill(disk: Path) -> None:
-    """Take every byte that the file system has."""
-    with (disk / "filler").open("wb", buffering=0) as file, contextlib.suppress(OSError):
-        while file.write(bytes(4096)):
-            pass
 
 
 async def test_a_blob_larger_than_the_disk_passes_through(here: Site[Origin]) -> None:
@@ -127,38 +101,6 @@ async def test_the_cache_gives_space_back_to_other_programs(disk: Path, here: Si
     assert "make room" in problem["remedy"]
 
 
-async def start_on_full_disk(node: Node, disk: Path) -> None:
-    """Fill the disk and start the stopped node."""
-    (node.directory / "data" / "ports.json").unlink(missing_ok=True)  # a killed node leaves it
-    fill(disk)
-    await start_with_named_ports(node)
-
-
-async def start_with_named_ports(node: Node) -> None:
-    """Flags name the ports of a node that cannot write ``ports.json``."""
-    ports = {"api": free_port(), "proxy": free_port()}
-    node.argv = [*node.argv, *(f"--{name}-listen=127.0.0.1:{ports[name]}" for name in ports)]
-    await node.start(ports=ports)
-
-
-async def make_room(node: Node, disk: Path, origin: Origin) -> None:
-    """The node then leads its cluster, caches blobs, and lists its ports."""
-    (disk / "filler").unlink()
-    await node.until_status(lambda now: now["cluster"]["leader"] and not has_disk_problem(now))
-    digest = origin.add_random(MIB, seed="with room")
-
-    async def is_cached_by_pull() -> bool:
-        """A pull passes through until the cache has measured the free space again."""
-        await pull_blob(node, digest)
-        listed = await node.api("/v1/blobs")
-        return any(each["digest"] == digest and each["complete"] for each in listed["blobs"])
-
-    await until(is_cached_by_pull)
-    await until(lambda: read_ports(node.directory / "data").get("api") == node.port("api"))
-    assert "Traceback" not in node.log()
-    assert "damaged" not in node.log()
-
-
 @pytest.mark.parametrize("stop", [Node.terminate, Node.kill])
 async def test_a_node_restarts_on_a_full_disk(
     disk: Path, here: Site[Origin], stop: Callable[[Node], Awaitable[int]]
@@ -182,119 +124,6 @@ async def test_a_node_restarts_on_a_full_disk(
     assert running is not None
     assert running.pid == node.process.pid
     await make_room(node, disk, here.registry)
-
-
-async def test_a_node_that_starts_on_a_full_disk_does_not_vote(
-    disk: Path, here: Site[Origin]
-) -> None:
-    """Alone in its cluster, it would elect itself at once."""
-    put_data_on(disk, "a")
-    node = await here.node("a", *ELECTED, *cluster_key(disk.parent / "cluster.key"))
-    before = await node.until_status(lambda now: now["cluster"]["leader"])
-    await node.terminate()
-    await start_on_full_disk(node, disk)
-    await node.until_logged("this node does not vote")
-    status = await node.until_status(lambda now: "cannot vote" in str(now["problems"]))
-    assert status["cluster"]["leader"] is None
-    (problem,) = (each for each in status["problems"] if "cannot vote" in each["text"])
-    assert "restart" not in problem["remedy"]
-    await make_room(node, disk, here.registry)
-    assert (await node.status())["cluster"]["term"] > before["cluster"]["term"]
-
-
-def config_flag(data: Path, key: Path, peer_port: int) -> str:
-    """The flag with which a command finds a node. Its file is beside the key."""
-    options = f'data-dir = "{data}"\ncluster-key-file = "{key}"\npeer-port = {peer_port}'
-    return f"--config={write(key.with_suffix('.toml'), options)}"
-
-
-async def test_commands_find_a_node_that_cannot_list_its_ports(disk: Path) -> None:
-    """The key file is on another disk, so the key can be rotated."""
-    put_data_on(disk, "a")
-    key = disk.parent / "cluster.key"
-    port = free_port()
-    config = config_flag(disk / "data", key, port)
-    async with eagle_node(disk.parent / "a", *cluster_key(key), f"--peer-port={port}") as node:
-        await node.terminate()
-        await start_on_full_disk(node, disk)
-        former = key.read_text()
-        await run([*EAGLE_NODE, "keys", "rotate", config])
-        assert key.read_text() != former
-        with pytest.raises(CommandFailed, match=r"has not listed its ports\n.*make room"):
-            await run([*DOCTOR, config])
-
-
-async def test_a_node_that_cannot_vote_uses_the_roles_of_the_others(
-    disk: Path, here: Site[Origin]
-) -> None:
-    """It does not know the leases. Each of three nodes would be a fallback tracker."""
-
-    def trackers(status: dict[str, Any]) -> int:
-        return sum("tracker" in each["roles"] for each in status["cluster"]["members"])
-
-    put_data_on(disk, "c")
-    flags = (*cluster_key(disk.parent / "cluster.key"), UNMEASURED)
-    first = await here.node("a", *ELECTED, *flags)
-    joins = ("--role=auto", f"--join={first.seeder_address}", *flags)
-    second, third = await asyncio.gather(here.node("b", *joins), here.node("c", *joins))
-    await until_converged(first, second, third)
-    await third.until_logged("as a voter")
-    await third.terminate()
-    await start_on_full_disk(third, disk)
-    await third.until_logged("this node does not vote")
-    await third.until_status(lambda now: set(now["node"]["roles"]) == {"peer", "proxy"})
-    await first.until_status(lambda now: trackers(now) == 2)
-    (disk / "filler").unlink()
-    await third.until_status(lambda now: now["cluster"]["leader"])
-
-
-async def test_a_node_with_room_replaces_the_seeders_if_their_disks_cost_the_quorum(
-    disk: Path, here: Site[Origin]
-) -> None:
-    """Seeders fill their disks first. No leader can move their leases then."""
-
-    def is_seeder_among_three(status: dict[str, Any]) -> bool:
-        states = [each["state"] for each in status["cluster"]["members"]]
-        return states == 3 * ["alive"] and "seeder" in status["node"]["roles"]
-
-    flags = (*cluster_key(disk.parent / "cluster.key"), UNMEASURED)
-    first = await here.node("disk/a", *ELECTED, *flags)
-    joins = ("--role=auto", f"--join={first.seeder_address}", *flags)
-    seeders = first, await here.node("disk/b", *joins)
-    await until_converged(*seeders)
-    third = await here.node("c", *joins)
-    await until_converged(*seeders, third)
-    await third.until_status(lambda now: len(now["cluster"]["voters"]) == 3)
-    await asyncio.gather(*(each.kill() for each in seeders))
-    for each in seeders:
-        each.argv = [*each.argv, f"--join={third.seeder_address}"]  # their own ports change
-        await start_on_full_disk(each, disk)
-    await third.until_status(is_seeder_among_three)
-    for each in seeders:
-        await each.until_status(lambda now: "seeder" not in now["node"]["roles"])
-    digest = here.registry.add_random(MIB)
-    for each in (*seeders, third):
-        await pull_blob(each, digest)
-    assert len(here.registry.gets(digest)) == 1
-    (disk / "filler").unlink()
-    await until_converged(*seeders, third)
-
-
-async def test_the_members_are_saved_once_there_is_room(disk: Path, here: Site[Origin]) -> None:
-    """The members do not change meanwhile."""
-
-    def are_unsaved(status: dict[str, Any]) -> bool:
-        return "the members are not saved" in str(status["problems"])
-
-    put_data_on(disk, "a")
-    flags = (*cluster_key(disk.parent / "cluster.key"), UNMEASURED)
-    first = await here.node("a", *ELECTED, *flags)
-    fill(disk)
-    second = await here.node("b", "--role=peer", f"--join={first.seeder_address}", *flags)
-    await first.until_status(are_unsaved)
-    (disk / "filler").unlink()
-    await first.until_status(lambda now: not are_unsaved(now))
-    assert f":{second.port('peer')}" in (disk / "data" / "members.json").read_text()
 
 
 async def test_a_node_that_starts_without_free_inodes_opens_its_socket_later(disk: Path) -> None:
@@ -333,70 +162,6 @@ async def test_a_read_on_a_full_disk_is_not_logged_as_a_recovery(
     (disk / "filler").unlink()
     await ScriptedImage(here.registry, "three", sizes=[MIB]).pull(node)
     await node.until_logged("saving manifests again")
-
-
-async def test_a_rotation_is_refused_until_the_imports_can_be_saved(disk: Path) -> None:
-    """The key file is on another disk. A catalog of the former key would be set aside."""
-    put_data_on(disk, "a")
-    image = random_image(disk.parent / "image", [MIB])
-    key = disk.parent / "cluster.key"
-    port = free_port()
-    rotate = [*EAGLE_NODE, "keys", "rotate", config_flag(disk / "data", key, port)]
-    flags = (*ELECTED, *cluster_key(key), f"--peer-port={port}", "--cache-reserve=0")
-    async with eagle_node(disk.parent / "a", *flags) as node:
-        await imported(node, image.layout, f"{NAME}/{REPOSITORY}:latest")
-        former = key.read_text()
-        fill(disk)
-        with pytest.raises(CommandFailed, match="catalog: No space left on device; make room"):
-            await run(rotate)
-        assert key.read_text() == former
-        (disk / "filler").unlink()
-        await run(rotate)
-        assert former not in key.read_text()
-        await node.kill()
-        await node.start()
-        await pull_image(node, image)
-
-
-async def test_a_full_node_without_a_replica_follows_a_rotation(
-    disk: Path, here: Site[Origin]
-) -> None:
-    """Its cache is too small for one. After a restart it gets the catalog back from the replica."""
-    put_data_on(disk, "b")
-    image = random_image(disk.parent / "image", [8 * MIB])
-    key = disk.parent / "a.key"
-    port = free_port()
-    first = await here.node("a", *ELECTED, *cluster_key(key), f"--peer-port={port}", UNMEASURED)
-    await imported(first, image.layout, f"{NAME}/{REPOSITORY}:latest", "--replicas=1")
-    copy = shutil.copy(key, disk.parent / "b.key")
-    joins = ("--role=auto", f"--join={first.seeder_address}", f"--cluster-key-file={copy}")
-    second = await here.node("b", *joins, "--cache-size=4MiB", UNMEASURED)
-    await until_converged(first, second)
-    await until((disk / "data" / "catalog" / "entries.json").exists)
-    fill(disk)
-    await run([*EAGLE_NODE, "keys", "rotate", config_flag(first.directory / "data", key, port)])
-    await second.kill()
-    (disk / "filler").unlink()
-    await second.start()
-    await until(partial(holders, second))
-    await pull_image(second, image)
-
-
-async def test_imports_outlast_a_new_key_file_on_a_full_disk(disk: Path) -> None:
-    """The node stops as soon as there is room. A catalog of the former key would be set aside."""
-    put_data_on(disk, "a")
-    image = random_image(disk.parent / "image", [MIB])
-    key = disk.parent / "cluster.key"
-    flags = (*ELECTED, *cluster_key(key), "--cache-reserve=0")
-    async with eagle_node(disk.parent / "a", *flags) as node:
-        await imported(node, image.layout, f"{NAME}/{REPOSITORY}:latest")
-        fill(disk)
-        cluster_key(disk.parent / "new.key")
-        (disk.parent / "new.key").replace(key)
-        await node.until_status(lambda now: "catalog: No space left" in str(now["problems"]))
-        (disk / "filler").unlink()
-        await node.restart()
-        await pull_image(node, image)
 
 
 async def test_a_pin_that_a_full_disk_refuses_says_how_long_it_lasts(
@@ -637,13 +402,6 @@ async def ext4(tmp_path: Path) -> AsyncIterator[Path]:
     await run(["mount", "--mkdir", "-o", "loop,errors=remount-ro", str(image), str(directory)])
     yield directory
     await run(["umount", "--lazy", str(directory)])
-
-
-def put_data_on(disk: Path, name: str) -> None:
-    """The node ``name`` will have its data directory on ``disk``, but not its log."""
-    (disk.parent / name).mkdir()
-    (disk / "data").mkdir(mode=0o700)
-    (disk.parent / name / "data").symlink_to(disk / "data")
 
 
 @contextlib.asynccontextmanager
