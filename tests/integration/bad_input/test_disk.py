@@ -23,7 +23,7 @@ from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.cli.node_api import running_node
 from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database
-from eagle_node.common.values import digest_of
+from eagle_node.common.values import Digest, digest_of
 from eagle_node.registry.authorization import AuthorizationStore
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
@@ -62,6 +62,16 @@ from tests.support.site import Site, scripted_site, site
 from tests.support.waiting import until, until_value
 from tests.unit.tracker.builders import blob, holds, node, peers_of, request
 from tests.wire import RELEASES, data_directory, recording
+
+
+async def pinned_blob(node: Node, origin: Origin) -> Digest:
+    """The first blob of a node. Without the pin, a full disk would evict it."""
+    digest = origin.add_random(MIB, seed="pinned")
+    await pull_blob(node, digest)
+    await node.until_cached(1)
+    answer = await http.request("POST", f"{node.api_url}/v1/blobs/{digest}/pin", json={})
+    assert answer.status == 200
+    return digest
 
 
 async def test_a_blob_larger_than_the_disk_passes_through(here: Site[Origin]) -> None:
@@ -109,11 +119,7 @@ async def test_a_node_restarts_on_a_full_disk(
     put_data_on(disk, "a")
     store = f"--containerd-store={disk.parent / 'containerd'}"
     node = await here.node("a", store, *ELECTED, *cluster_key(disk.parent / "cluster.key"))
-    cached = here.registry.add_random(MIB, seed="cached")
-    await pull_blob(node, cached)
-    await node.until_cached(1)
-    pin = f"{node.api_url}/v1/blobs/{cached}/pin"  # or the cache makes room
-    assert (await http.request("POST", pin, json={})).status == 200
+    cached = await pinned_blob(node, here.registry)
     await stop(node)
     await start_on_full_disk(node, disk)
     await pull_blob(node, cached)
@@ -169,12 +175,7 @@ async def test_a_pin_that_a_full_disk_refuses_says_how_long_it_lasts(
 ) -> None:
     put_data_on(disk, "a")
     node = await here.node("a")
-    digest = here.registry.add_random(MIB)
-    await pull_blob(node, digest)
-    await node.until_cached(1)
-    assert (
-        await http.request("POST", f"{node.api_url}/v1/blobs/{digest}/pin", json={})
-    ).status == 200
+    digest = await pinned_blob(node, here.registry)
     await node.terminate()
     await start_on_full_disk(node, disk)
     answer = await http.request("POST", f"{node.api_url}/v1/blobs/{digest}/unpin", json={})
@@ -334,11 +335,7 @@ async def test_a_revocation_on_a_full_disk_outlasts_a_restart(
     """The database still has the permission. Without a revocation it serves in an outage."""
     put_data_on(disk, "a")
     node = await here.node("a")
-    digest = here.registry.add_random(MIB)
-    await pull_blob(node, digest)
-    await node.until_cached(1)
-    pin = f"{node.api_url}/v1/blobs/{digest}/pin"  # or the cache makes room
-    assert (await http.request("POST", pin, json={})).status == 200
+    digest = await pinned_blob(node, here.registry)
     for sent, expected in ((answer, answer), (503, in_outage)):
         await node.terminate()
         await start_on_full_disk(node, disk)
