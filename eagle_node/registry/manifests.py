@@ -427,8 +427,10 @@ class ManifestCache:
         last = await self.authorizations.get_stale(_confirmation(query, digest), query.credentials)
         if last is not None:
             return last.age_s
-        if await self.authorizations.get_stale(_absence(query), query.credentials) is not None:
-            return None
+        if isinstance(query, ManifestQuery):
+            absence = await self.authorizations.get_stale(_absence(query), query.credentials)
+            if absence is not None:
+                return None
         return self.authorizations.max_stale_s
 
     async def _note_absence(self, query: Query, denial: Denied) -> None:
@@ -555,7 +557,7 @@ def _confirmation(query: Query, digest: Digest) -> BlobRef:
     return BlobRef(query.repository, digest_of(name), is_manifest=True)
 
 
-def _absence(query: Query) -> BlobRef:
+def _absence(query: ManifestQuery) -> BlobRef:
     """The name of a permission that opens nothing, and only dates a 404 for a tag."""
     return query.permission(digest_of(f"no {query.reference}".encode("utf-8", "surrogateescape")))
 
