@@ -20,7 +20,7 @@ from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJo
 from eagle_node.app.images import KnownImages, traffic_status
 from eagle_node.app.parts import Parts
 from eagle_node.common import ticks
-from eagle_node.common.errors import Finding
+from eagle_node.common.errors import Finding, warning
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, monotonic
@@ -28,7 +28,8 @@ from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
 from eagle_node.peer.traffic import PeerBytes
 from eagle_node.preheat.jobs import ENDED
-from eagle_node.proxy.pulls import CLIENT_GONE, NODE_STOPPED, pull_summary
+from eagle_node.proxy.pulls import pull_summary
+from eagle_node.registry.health import PullFailure
 from eagle_node.registry.names import is_attachment
 from eagle_node.rollouts.progress import Subject
 from eagle_node.rollouts.service import RolloutService
@@ -354,7 +355,7 @@ class PullReports:
 
     def __init__(self, events: EventLog, clock: Clock = monotonic) -> None:
         self._events = events
-        self._failed = ExpiringDict[str, str](_MAX_FAILED_PULLS, _FAILURE_TTL_S, clock=clock)
+        self._failed = ExpiringDict[str, Finding](_MAX_FAILED_PULLS, _FAILURE_TTL_S, clock=clock)
         self._unshared = ExpiringDict[str, Finding](_MAX_FAILED_PULLS, _FAILURE_TTL_S, clock=clock)
 
     def publish(self, pull: ImagePull) -> None:
@@ -364,16 +365,20 @@ class PullReports:
         self._events.publish(Event(kind=kind, subject=pull.image, text=text, pull=pull))
         if not pull.error:
             self.forget_failure(pull.image)
-        elif pull.error not in (CLIENT_GONE, NODE_STOPPED) and not is_attachment(pull.image):
-            self._failed[pull.image] = pull.error
+
+    def note_failure(self, image: str, failure: PullFailure) -> None:
+        """The image cannot be pulled. A tag of signatures is no image."""
+        if not is_attachment(image):
+            text = f"image {image} cannot be pulled: {failure.text}"
+            self._failed[image] = warning(f"image {image}", text, failure.remedy)
 
     def forget_failure(self, image: str) -> None:
         """The image can be pulled now."""
         self._failed.pop(image, None)
 
-    def failed(self) -> Mapping[str, str]:
-        """Why the last pull of an image failed, for `_FAILURE_TTL_S` seconds; latest first."""
-        return dict(reversed(list(self._failed.items())))
+    def failed(self) -> list[Finding]:
+        """The images whose last pull has failed, for `_FAILURE_TTL_S` seconds; latest first."""
+        return list(self._failed.values())[::-1]
 
     def note_not_shared(self, problem: Finding) -> None:
         """A client had to download from the origin. It is logged once for each image."""

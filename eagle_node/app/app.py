@@ -444,6 +444,7 @@ async def start_proxy(
     pulls = Pulls(parts.metrics, reports.publish)
     pulls.on_begin.append(rollouts.follow_pull)
     pulls.on_available.append(reports.forget_failure)
+    pulls.on_failed.append(reports.note_failure)
     pulls.on_not_shared.append(reports.note_not_shared)
     mismatches = await parts.open(Mismatches(parts.files))
     parts.downloads.on_start.append(mismatches.watch)

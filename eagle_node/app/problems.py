@@ -25,19 +25,15 @@ from eagle_node.common.files import read_findings
 from eagle_node.common.net import bound_address, interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.wire import IncompatibleNodes
-from eagle_node.hub.names import is_model
-from eagle_node.preheat.keeper import UNKNOWN_LABELS, Keeper
+from eagle_node.preheat.keeper import Keeper
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.endpoints import REPOSITORY_RULES
-from eagle_node.registry.health import remedy_for
+from eagle_node.registry.health import CHECK_REGISTRY, remedy_for
 from eagle_node.security.cluster_key import JOINED_OTHER, ClusterKeyFile
 from eagle_node.security.trust import Trust
 
 if TYPE_CHECKING:
     from eagle_node.cluster.cluster import Cluster
     from eagle_node.runtimes.external_files import ExternalFiles
-
-_CHECK_REGISTRY = "correct the configuration, or check that this host reaches it (curl -v)"
 
 
 class Problems(Struct, frozen=True, kw_only=True):
@@ -53,7 +49,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     cluster: Cluster | None
     upstream: RegistryClient
     external_files: ExternalFiles | None
-    failed_pulls: Callable[[], Mapping[str, str]]
+    failed_pulls: Callable[[], Iterable[Finding]]
     trust: Trust
     key_file: ClusterKeyFile | None
     configuration: Callable[[], Iterator[Finding]]
@@ -98,10 +94,9 @@ class Problems(Struct, frozen=True, kw_only=True):
         yield from self._check_registries()
         if self.external_files is not None:
             yield from self.external_files.problems()
-        for image, why in self.failed_pulls().items():
-            remedy = self._image_remedy(image, why, "give its client a login for it")
-            yield warning(f"image {image}", f"image {image} cannot be pulled: {why}", remedy)
-        yield from self._check_kept()
+        yield from self.failed_pulls()
+        if self.keeper is not None:
+            yield from self.keeper.problems()
         for problems in self.services:
             yield from problems()
         if self.mirror_check_file is not None:
@@ -131,7 +126,7 @@ class Problems(Struct, frozen=True, kw_only=True):
         for failure in self.upstream.health.failures():
             if failure.registry in unusable:
                 continue
-            remedy = remedy_for(failure.reason) or _CHECK_REGISTRY
+            remedy = remedy_for(failure.reason) or CHECK_REGISTRY
             remedy += "; cached images are served meanwhile"
             yield warning(f"registry {failure.registry}", failure.reason, remedy)
         for quota in self.upstream.pull_limits.now():
@@ -148,29 +143,6 @@ class Problems(Struct, frozen=True, kw_only=True):
         for name in LATE_LISTENERS:
             if name in self.listeners:
                 yield from check_late_address(name, bound_address(self.listeners[name]).host)
-
-    def _check_kept(self) -> Iterator[Finding]:
-        for each in self.keeper.states() if self.keeper else ():
-            if each.error:
-                login = "token-file" if is_model(each.name) else "--preheat-docker-config"
-                remedy = self._image_remedy(
-                    each.name, each.error, f"give the node a login ({login})"
-                )
-                yield warning("keep", f"{each.name} cannot be kept: {each.error}", remedy)
-
-    def _image_remedy(self, image: str, why: str, login: str) -> str:
-        if remedy := remedy_for(why):
-            return remedy
-        if why.startswith(UNKNOWN_LABELS):
-            return "repair the file that --labels-file names"
-        if f"the disk of {self.data_dir}" in why or "the cache " in why:
-            return "make room on the disk, or raise --cache-size"
-        if REPOSITORY_RULES in why:
-            return f"correct the image's name, or {REPOSITORY_RULES}"
-        failing = {each.registry for each in self.upstream.health.failures()}
-        if image.partition("/")[0] in failing or " answered 5" in why:
-            return _CHECK_REGISTRY
-        return f"correct the image's name or tag, or {login}"
 
     def _check_address(self, cluster: Cluster) -> Iterator[Finding]:
         """Check that this node and the others can reach each other's advertised addresses."""

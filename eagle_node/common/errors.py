@@ -11,10 +11,14 @@ from eagle_node.common.text import printable_lines, without_secrets
 
 
 class EagleError(Exception):
-    """Base class of expected errors. The message is shown to users, with secrets masked."""
+    """Base class of expected errors. The message is shown to users, with secrets masked.
 
-    def __init__(self, message: str = "") -> None:
+    ``remedy`` says what to do, where the class does not tell that. Other nodes do not get it.
+    """
+
+    def __init__(self, message: str = "", *, remedy: str = "") -> None:
         super().__init__(without_secrets(message))
+        self.remedy = remedy
 
 
 class UsageError(EagleError):
@@ -45,8 +49,9 @@ class Denied(EagleError):
         code: str,
         challenge: str | None = None,
         retry_after: str | None = None,
+        remedy: str = "",
     ) -> None:
-        super().__init__(message)
+        super().__init__(message, remedy=remedy)
         self.status = status
         self.code = code
         self.challenge = challenge
@@ -65,7 +70,7 @@ class Denied(EagleError):
     def copy(self) -> Denied:
         """A copy without traceback, to be cached or raised again."""
         headers = {"challenge": self.challenge, "retry_after": self.retry_after}
-        return Denied(str(self), status=self.status, code=self.code, **headers)
+        return Denied(str(self), status=self.status, code=self.code, remedy=self.remedy, **headers)
 
 
 class Unavailable(EagleError):

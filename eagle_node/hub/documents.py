@@ -202,7 +202,9 @@ class OnlyInXet(Unverifiable):
 
     def __init__(self, reference: HubReference, path: str) -> None:
         self.reason = f"{path} has only a Xet hash, which nodes cannot verify"
-        super().__init__(f"{reference}: {self.reason}; to share it, {SHARE_BY_IMPORT}")
+        super().__init__(
+            f"{reference}: {self.reason}; to share it, {SHARE_BY_IMPORT}", remedy=SHARE_BY_IMPORT
+        )
 
 
 def parse_file_info(body: bytes) -> FileInfo:

@@ -37,6 +37,7 @@ from eagle_node.common.tasks import TaskSet, background, map_concurrently, monot
 from eagle_node.common.values import BoundedDict, Digest, digest_of
 from eagle_node.hub.documents import (
     JOINED,
+    SHARE_BY_IMPORT,
     STALE_AFTER_S,
     HubFile,
     HubQuery,
@@ -343,7 +344,8 @@ class Models:
 
         files = await map_concurrently(select_file, tree.matching(patterns), limit=_PARALLEL_FILES)
         if not (selected := [each for each in files if each is not None]):
-            raise Unavailable(f"no file of {reference} matches {' '.join(patterns) or '*'}")
+            why = f"no file of {reference} matches {' '.join(patterns) or '*'}"
+            raise Unavailable(why, remedy="correct the model's name, or the patterns of include")
         return selected
 
     async def cache_refs(
@@ -403,7 +405,8 @@ class Models:
         commit = self._note_name(reference, revision.sha)
         count = revision.file_count
         if (count or 0) > MAX_FILES:
-            raise Unavailable(f"{reference} has more than {MAX_FILES} files")
+            why = f"{reference} has more than {MAX_FILES} files"
+            raise Unavailable(why, remedy=SHARE_BY_IMPORT)
         found = await self._documents.get(query(commit.tree_path))
         digest = found.digest or digest_of(found.body)
         if (tree := self._trees.get(digest)) is None:

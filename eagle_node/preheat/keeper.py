@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -18,7 +18,15 @@ from msgspec import Struct
 from eagle_node.api.schema import KeptImage
 from eagle_node.common import ticks
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, EagleError, NoSpace, Unavailable, UsageError
+from eagle_node.common.errors import (
+    Denied,
+    EagleError,
+    Finding,
+    NoSpace,
+    Unavailable,
+    UsageError,
+    warning,
+)
 from eagle_node.common.net import error_text
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.threads import start_thread
@@ -36,9 +44,11 @@ from eagle_node.registry.credentials import (
     credentials_in,
 )
 from eagle_node.registry.endpoints import Endpoints
+from eagle_node.registry.health import PullFailure, pull_remedy
 from eagle_node.registry.images import (
     BlobDescriptor,
     ManifestContent,
+    NotRunnable,
     parse_image,
     resolve_as_runtime,
 )
@@ -52,8 +62,6 @@ _REFRESH_S = 600.0
 """A name is resolved again after about this time, because a tag may have moved."""
 _MAX_RETRY_S = 300.0
 _MAX_ERROR = 250
-UNKNOWN_LABELS = "the host's labels are unknown"
-"""The start of an entry's error while ``--labels-file`` cannot be read."""
 
 
 class _Item(Struct):
@@ -74,7 +82,8 @@ class _Item(Struct):
     """While it is true, the space for its missing blobs is reserved."""
     files: Selected = {}
     """Those of a model that attempts have resolved before the hub's quota ended them."""
-    error: str = ""
+    failure: PullFailure | None = None
+    """That of the last attempt."""
     retry_s: float = _TICK_S
     due: float = 0.0
     """0 until the first attempt has ended."""
@@ -120,7 +129,7 @@ class Keeper:
         self._on_image = on_image
         self._on_model = on_model
         self._has_joined = has_joined
-        self._labels_error = ""
+        self._labels_failure: PullFailure | None = None
         self._download_lock = asyncio.Lock()
         """One blob at a time, so that the pulls of clients get most of the link."""
         names = [checked_name(entry, config) for entry in config.keep]
@@ -137,6 +146,12 @@ class Keeper:
         """
         return tuple(self._state(item) for item in self._items if item.is_selected)
 
+    def problems(self) -> Iterator[Finding]:
+        """One for each of the `states` that has failed."""
+        for item in self._items:
+            if item.is_selected and (failure := self._failure_of(item)):
+                yield warning("keep", f"{item.name} cannot be kept: {failure.text}", failure.remedy)
+
     async def run(self) -> None:
         """Follow the list until cancelled."""
         async with TaskSet() as tasks:
@@ -149,10 +164,13 @@ class Keeper:
     def _state(self, item: _Item) -> KeptImage:
         name = item.name
         size = sum(blob.size for blob in item.blobs)
-        if error := item.error or (self._labels_error if item.entry.selector else ""):
-            return KeptImage(name=name, state="failed", size=size, error=error)
+        if failure := self._failure_of(item):
+            return KeptImage(name=name, state="failed", size=size, error=failure.text)
         state = "kept" if item.due and self._is_here(item) else "downloading"
         return KeptImage(name=name, state=state, size=size)
+
+    def _failure_of(self, item: _Item) -> PullFailure | None:
+        return item.failure or (self._labels_failure if item.entry.selector else None)
 
     def _is_here(self, item: _Item) -> bool:
         return bool(item.blobs) and all(self._cache.is_whole(blob.digest) for blob in item.blobs)
@@ -160,9 +178,9 @@ class Keeper:
     def _is_due(self, item: _Item) -> bool:
         if not item.is_selected or (item.work is not None and not item.work.done()):
             return False
-        if not self._has_joined() or (item.entry.selector and self._labels_error):
+        if not self._has_joined() or (item.entry.selector and self._labels_failure):
             return False
-        return monotonic() >= item.due or not (item.error or self._is_here(item))
+        return monotonic() >= item.due or not (item.failure or self._is_here(item))
 
     async def _select(self) -> None:
         """Apply the selectors. While the labels cannot be read, the selection stays."""
@@ -171,9 +189,11 @@ class Keeper:
         try:
             labels = await start_thread(_read_labels, path)
         except Unavailable as error:
-            self._labels_error = str(error)
+            self._labels_failure = PullFailure(
+                str(error), "repair the file that --labels-file names"
+            )
             return
-        self._labels_error = ""
+        self._labels_failure = None
         for item in self._items:
             is_selected = item.entry.selector <= labels.items()
             if is_selected != item.is_selected:
@@ -202,9 +222,11 @@ class Keeper:
             await self._manifests.authorizations.renew(resolved.blobs, resolved.credentials)
         except EagleError as error:
             text = str(error)[:_MAX_ERROR]
-            if text != item.error:
+            if item.failure is None or text != item.failure.text:
                 log.warning("keep %s: %s; trying again", item.name, text)
-            item.error = text
+            option = "token-file" if is_model(item.name) else "--preheat-docker-config"
+            remedy = pull_remedy(error, login_remedy=f"give the node a login ({option})")
+            item.failure = PullFailure(text, remedy)
             if isinstance(error, NoSpace):
                 item.has_room = False
             if not (isinstance(error, Denied) and error.status == 429):
@@ -212,13 +234,13 @@ class Keeper:
             item.due = monotonic() + item.retry_s
             item.retry_s = min(2 * item.retry_s, _MAX_RETRY_S)
         else:
-            item.error = ""
+            item.failure = None
             item.files.clear()
             item.due = monotonic() + _REFRESH_S * random.uniform(0.5, 1.5)
             item.retry_s = _TICK_S
         finally:
             item.is_downloading = False
-            if item.former and (item.error or self._is_here(item)):
+            if item.former and (item.failure or self._is_here(item)):
                 item.former = ()  # they may be what leaves no room
             self._protect()
 
@@ -272,7 +294,7 @@ class Keeper:
         resolved = await resolve_as_runtime(self._manifests, image, credentials)
         blobs = resolved.blobs
         if not blobs:
-            raise Unavailable("its manifest names no blobs")
+            raise NotRunnable("its manifest names no blobs")
         content = ManifestContent(blobs=blobs)
         self._on_image(image.repository, image.reference, resolved.digest, content)
         named = {BlobRef(image.repository, blob.digest): blob for blob in blobs}
@@ -297,12 +319,15 @@ def checked_name(entry: KeepEntry, config: Config) -> str:
 def _read_token(path: Path | None) -> Credentials:
     if path is None:
         return ANONYMOUS
+    remedy = "repair the file that token-file names"
     try:
         token = path.read_text(errors="replace").strip()
     except OSError as error:
-        raise Unavailable(f"cannot read its token {path}: {error.strerror}") from error
+        raise Unavailable(
+            f"cannot read its token {path}: {error.strerror}", remedy=remedy
+        ) from error
     if not (token and token.isascii() and token.isprintable()):
-        raise Unavailable(f"{path} holds no token")
+        raise Unavailable(f"{path} holds no token", remedy=remedy)
     return ClientCredentials(f"Bearer {token}")
 
 
@@ -310,4 +335,4 @@ def _read_labels(path: Path) -> Mapping[str, str]:
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, str])
     except (OSError, msgspec.DecodeError) as error:
-        raise Unavailable(f"{UNKNOWN_LABELS}: {path}: {error_text(error)}") from error
+        raise Unavailable(f"the host's labels are unknown: {path}: {error_text(error)}") from error

@@ -203,7 +203,7 @@ def break_off(
 ) -> None:
     """Close the client's connection before the end of the body."""
     log.warning("blob %s: closed the client's connection before the end: %s", reader.digest, error)
-    progress.error = str(error)
+    progress.fail(error)
     if request.transport is not None:
         request.transport.close()
 

@@ -24,6 +24,7 @@ from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest
+from eagle_node.registry.health import PullFailure, pull_remedy
 from eagle_node.registry.images import ManifestContent
 from eagle_node.registry.names import REFERRERS_TAG, BlobRef, ImageReference, Repository
 
@@ -39,8 +40,8 @@ _MAX_REQUESTED = 1024
 _MAX_AGENT_LENGTH = 64
 _NO_LIBRARY = "unknown/None; "
 """What huggingface_hub puts before its own name, unless another library has called it."""
-CLIENT_GONE = "the connection was closed"
-NODE_STOPPED = "this node was stopped"
+CLIENT_GONE = PullFailure("the connection was closed")
+NODE_STOPPED = PullFailure("this node was stopped")
 
 
 class Pull(Struct, eq=False):
@@ -57,7 +58,7 @@ class Pull(Struct, eq=False):
     """Tag, manifests and blobs that belong to it."""
     missing: dict[Digest, int] = {}
     """Bytes not yet sent, for each blob of its manifests."""
-    errors: dict[str, str] = {}
+    errors: dict[str, PullFailure] = {}
     """The error of each tag or digest. A successful retry removes it."""
     sent: dict[Source, int] = field(default_factory=lambda: {"cache": 0, "peers": 0, "registry": 0})
     requested: set[Digest] = set()
@@ -91,8 +92,13 @@ class ResponseProgress(Struct, eq=False):
     """Whether bytes have been ready. The first attempt to send them may send none."""
     size: int = 0
     """Bytes of the body that were sent."""
-    error: str = ""
-    """Why the response is incomplete; empty if it is complete."""
+    error: PullFailure | None = None
+    """Why the response is incomplete; None if it is complete."""
+
+    def fail(self, error: EagleError) -> None:
+        """The response has ended with ``error``."""
+        remedy = pull_remedy(error, login_remedy="give its client a login for it")
+        self.error = PullFailure(str(error), remedy)
 
     def note_blob(self, digest: Digest) -> None:
         """The response is for this blob."""
@@ -144,6 +150,8 @@ class Pulls:
         """Called with each pull at its first request."""
         self.on_available: list[Callable[[str], None]] = []
         """Called with the name of an image that was pushed, or resolved without a later error."""
+        self.on_failed: list[Callable[[str, PullFailure], None]] = []
+        """Called with the name of an image whose pull has failed, if that has a remedy."""
         self.on_not_shared: list[Callable[[Finding], None]] = []
         self._pulls: list[Pull] = []
         """Oldest first."""
@@ -162,7 +170,7 @@ class Pulls:
     def close(self) -> None:
         """End all pulls. Those with active requests have failed."""
         for pull in list(self._pulls):
-            self._end(pull, NODE_STOPPED if pull.responses else "")
+            self._end(pull, NODE_STOPPED if pull.responses else None)
 
     def pushed(self, image: ImageReference) -> None:
         """A push asks for its manifest first. That 404 was no failure of a pull."""
@@ -264,7 +272,7 @@ class Pulls:
             yield progress
         except EagleError as error:
             if not (_is_challenge(error, request) or _is_unsigned(error, reference)):
-                progress.error = str(error)
+                progress.fail(error)
             raise
         except (ConnectionError, TimeoutError, asyncio.CancelledError):
             progress.error = self._abort_reason
@@ -301,23 +309,27 @@ class Pulls:
         else:
             self._end(pull)
 
-    def _end(self, pull: Pull, error: str = "") -> None:
+    def _end(self, pull: Pull, abort_reason: PullFailure | None = None) -> None:
         self._pulls.remove(pull)
         if pull.timer is not None:
             pull.timer.cancel()
         host, agent = pull.client
+        failure = next(iter(pull.errors.values()), abort_reason)
         ended = ImagePull(
             image=pull.image,
             client=host,
             agent=agent,
             seconds=round(pull.last - pull.started_at, 3),
             served_from=ServedFrom(**pull.sent),
-            error=next(iter(pull.errors.values()), error),
+            error=failure.text if failure else "",
         )
         pull.ended = ended
         if pull.is_resolved and not ended.error:
             self._note_available(pull.image)
-        if pull.manifests or pull.is_model or ended.error not in ("", CLIENT_GONE):
+        if failure and failure.remedy:
+            for listener in self.on_failed:
+                listener(pull.image, failure)
+        if pull.manifests or pull.is_model or failure not in (None, CLIENT_GONE):
             extra = {"pull": msgspec.to_builtins(ended), "has_event": True}
             log.info("%s", pull_summary(ended), extra=extra)
             self._on_pull(ended)

@@ -52,7 +52,6 @@ from eagle_node.registry.names import BadName, Repository, authority_of, check_p
 log = logging.getLogger(__name__)
 LOOP_HEADER = "CDN-Loop"
 """Names the cluster to mirrors and proxies, since one may be a node of it (RFC 8586)."""
-REPOSITORY_RULES = "include and exclude in [[registry]]"
 """How messages name the settings that choose the served repositories."""
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
 _LINK_TARGET = re.compile(r"<([^<>]*)>")
@@ -169,7 +168,9 @@ class Endpoints:
         """Raise `Denied` with 404 unless this node `serves` the repository."""
         if not self.serves(repository):
             why = f"this node leaves {repository} to the runtime"
-            raise Denied(f"{why} ({REPOSITORY_RULES})", status=404, code="NAME_UNKNOWN")
+            rules = "include and exclude in [[registry]]"
+            remedy = f"correct the image's name, or {rules}"
+            raise Denied(f"{why} ({rules})", status=404, code="NAME_UNKNOWN", remedy=remedy)
 
     def _table_of(self, registry: str) -> RegistryConfig:
         known = self.configured.get(registry)

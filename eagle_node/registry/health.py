@@ -18,7 +18,14 @@ from msgspec.structs import replace
 from prometheus_client import Gauge
 
 from eagle_node.common.dial import RefusedAddress
-from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable
+from eagle_node.common.errors import (
+    Denied,
+    DiskFailure,
+    EagleError,
+    NoResponse,
+    NoSpace,
+    Unavailable,
+)
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
@@ -243,6 +250,7 @@ class RegistryHealth:
         return registry, hashlib.blake2b(identity, key=self._salt).digest()
 
 
+CHECK_REGISTRY = "correct the configuration, or check that this host reaches it (curl -v)"
 _WAIT_FOR_QUOTA = "wait until the quota is renewed, or pull with an account that has more"
 _REMEDIES = {
     "certificate has expired": "have the registry's owner renew its certificate",
@@ -272,6 +280,34 @@ def remedy_for(reason: str) -> str:
     It reads the message, because only that arrives from a seeder.
     """
     return next((remedy for part, remedy in _REMEDIES.items() if part in reason), "")
+
+
+class PullFailure(Struct, frozen=True):
+    """Why an image or a model was not downloaded, and what to do."""
+
+    text: str
+    remedy: str = ""
+    """Empty if nothing needs repair, as when the client has left."""
+
+
+def pull_remedy(error: EagleError, *, login_remedy: str) -> str:
+    """What to do about an image or a model that ``error`` has kept from being downloaded.
+
+    ``login_remedy`` says how the one who has asked gets credentials.
+    """
+    if error.remedy:
+        return error.remedy
+    match error:
+        case NoSpace():
+            return "make room on the disk, or raise --cache-size"
+        case DiskFailure():
+            return "make room on the disk, or repair it"
+        case Denied(status=429):
+            return _WAIT_FOR_QUOTA
+        case Denied():
+            return f"correct the image's name or tag, or {login_remedy}"
+        case _:
+            return remedy_for(str(error)) or CHECK_REGISTRY
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float:

@@ -236,6 +236,9 @@ ATTESTATION_PLATFORM = "unknown/unknown"
 class NotRunnable(Unavailable):
     """A name is no image for the wanted platform."""
 
+    def __init__(self, message: str) -> None:
+        super().__init__(message, remedy="name an image for this host's platform")
+
 
 class IndexEntry(Struct, frozen=True):
     """A manifest that an index names."""

@@ -130,7 +130,7 @@ class RecentPulls:
             sources=self._sources(record),
             changes=tuple(sorted(changes, key=lambda each: each.at_s)[:_MAX_CHANGES]),
         )
-        error = without_secrets(error or next(iter(pull.errors.values()), ""))
+        error = without_secrets(error or next((each.text for each in pull.errors.values()), ""))
         return replace(explanation, conclusion=_conclusion(explanation, error))
 
     def _waits(self, timeline: Timeline) -> tuple[PullWait, ...]:

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 
-from eagle_node.registry.responses import MANIFESTS
+from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
 from tests.integration.content import documents
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
@@ -16,7 +17,7 @@ from tests.support.fleet import change_setting
 from tests.support.hub import TOKEN, running_hub
 from tests.support.images import push, random_image
 from tests.support.node import Node, eagle_node
-from tests.support.origin import NAME, Behaviour
+from tests.support.origin import NAME, Behaviour, scripted_origin
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, refusal
 from tests.support.registry import USER
 from tests.support.site import scripted_site, site
@@ -155,6 +156,43 @@ async def test_the_remedy_for_a_server_error_blames_neither_name_nor_login(tmp_p
         await pull_blob(node, here.registry.add_random(MIB))
         remedies = keep_remedies(await node.status())
     assert ["curl -v" in each for each in remedies] == [True, True]
+
+
+async def test_the_remedy_for_a_wrong_entry_names_what_is_wrong(tmp_path: Path) -> None:
+    entries = (
+        '[[keep]]\nname = "hf://org/a"\ntoken-file = "missing"\n'
+        '[[keep]]\nname = "hf://org/b"\ninclude = "*.gguf"\n'
+        f'[[keep]]\nname = "{IMAGE}"\n'
+    )
+    config = write(tmp_path / "config.toml", entries)
+    foreign = documents.entry(documents.image("kept"), "s390x")
+    async with running_hub() as hub, scripted_site(tmp_path, *hub.flags) as here:
+        hub.commit("org/b", {"config.json": b"{}"})
+        here.registry.add_manifest("latest", documents.index(OCI_INDEX, foreign).body)
+        node = await here.node("a", "--config", str(config))
+        status = await node.until_status(lambda status: states(status) == ["failed"] * 3)
+    token, include, platform = keep_remedies(status)
+    assert "repair the file that token-file names" in token
+    assert "include" in include
+    assert "platform" in platform
+
+
+async def test_the_words_of_a_denial_do_not_choose_its_remedy(tmp_path: Path) -> None:
+    """That holds for an entry, and for a client's pull."""
+    error = {"code": "MANIFEST_UNKNOWN", "message": "the cache has no such tag"}
+
+    async def deny(_: web.Request) -> web.Response:
+        return web.json_response({"errors": [error]}, status=404)
+
+    async with (
+        scripted_origin(deny) as origin,
+        eagle_node(tmp_path, *origin.flags, "--keep", IMAGE) as node,
+    ):
+        await refusal(manifest_url(node, "latest"), status=404)
+        status = await node.until_status(lambda status: str(status).count("cannot be ") == 2)
+    remedies = {each["subject"]: each["remedy"] for each in status["problems"]}
+    assert remedies["keep"].startswith("correct the image's name or tag, or give the node")
+    assert remedies[f"image {IMAGE}"].startswith("correct the image's name or tag, or give its")
 
 
 async def test_a_kept_model_is_served_at_a_port_that_serves_nothing_else(tmp_path: Path) -> None:

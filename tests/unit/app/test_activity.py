@@ -9,7 +9,7 @@ from eagle_node.api.schema import ImagePull, ServedFrom
 from eagle_node.app.activity import PEER_TTL_S, PeerRates, PullReports
 from eagle_node.common.errors import warning
 from eagle_node.common.values import Digest
-from eagle_node.proxy.pulls import CLIENT_GONE
+from eagle_node.registry.health import PullFailure
 
 BLOB = Digest("sha256:" + "a" * 64)
 
@@ -45,22 +45,22 @@ def test_an_idle_blob_is_forgotten() -> None:
     assert rates.smooth(BLOB, {"10.0.0.1": 8}, PEER_TTL_S + 1) == [("10.0.0.1", 8)]
 
 
-def pull(image: str, error: str = "") -> ImagePull:
+def pull(image: str) -> ImagePull:
     none = ServedFrom(cache=0, peers=0, registry=0)
-    return ImagePull(image=image, client="::1", agent="", seconds=1, served_from=none, error=error)
+    return ImagePull(image=image, client="::1", agent="", seconds=1, served_from=none, error="")
 
 
 def test_a_failed_pull_is_reported_until_it_succeeds_or_expires() -> None:
     now = [0.0]
     reports = PullReports(EventLog(), clock=lambda: now[0])
-    reports.publish(pull("r/a:1", "404"))
+    reports.note_failure("r/a:1", PullFailure("404", "correct its name"))
     now[0] = 300.0
-    reports.publish(pull("r/b:1", "500"))
-    assert list(reports.failed().items()) == [("r/b:1", "500"), ("r/a:1", "404")]
+    reports.note_failure("r/b:1", PullFailure("500", "check the registry"))
+    assert [each.subject for each in reports.failed()] == ["image r/b:1", "image r/a:1"]
     reports.publish(pull("r/b:1"))
-    assert reports.failed() == {"r/a:1": "404"}
+    assert [each.text for each in reports.failed()] == ["image r/a:1 cannot be pulled: 404"]
     now[0] = 601.0
-    assert reports.failed() == {}
+    assert reports.failed() == []
 
 
 def test_an_image_that_is_not_shared_is_logged_once_and_reported_until_that_expires(
@@ -78,10 +78,7 @@ def test_an_image_that_is_not_shared_is_logged_once_and_reported_until_that_expi
     assert not reports.not_shared()
 
 
-@pytest.mark.parametrize(
-    ("image", "error"), [("r/a:1", CLIENT_GONE), (f"r/a:sha256-{'a' * 64}.sig", "404")]
-)
-def test_disconnects_and_missing_signatures_are_not_reported(image: str, error: str) -> None:
+def test_missing_signatures_are_not_reported() -> None:
     reports = PullReports(EventLog())
-    reports.publish(pull(image, error))
-    assert reports.failed() == {}
+    reports.note_failure(f"r/a:sha256-{'a' * 64}.sig", PullFailure("404", "correct its name"))
+    assert reports.failed() == []

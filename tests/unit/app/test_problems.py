@@ -6,9 +6,12 @@ from pathlib import Path
 
 import msgspec
 
+from eagle_node.api.events import EventLog
 from eagle_node.api.schema import NodeProblem
+from eagle_node.app.activity import PullReports
 from eagle_node.app.problems import Problems
 from eagle_node.common.tasks import failed_tasks
+from eagle_node.registry.health import PullFailure
 from eagle_node.security.trust import Trust
 from tests.integration.registry.builders import client_for
 from tests.unit.cache.builders import make_cache
@@ -16,6 +19,9 @@ from tests.unit.cache.builders import make_cache
 
 async def problems(directory: Path, reserve: int = 0, **failed: str) -> tuple[NodeProblem, ...]:
     """Those of a single node; ``failed`` says why images could not be pulled."""
+    reports = PullReports(EventLog())
+    for image, why in failed.items():
+        reports.note_failure(image, PullFailure(why, "correct its name"))
     async with client_for() as client, make_cache(directory, reserve=reserve) as cache:
         return Problems(
             data_dir=directory,
@@ -24,7 +30,7 @@ async def problems(directory: Path, reserve: int = 0, **failed: str) -> tuple[No
             cluster=None,
             upstream=client,
             external_files=None,
-            failed_pulls=lambda: failed,
+            failed_pulls=reports.failed,
             trust=Trust.KEY,
             key_file=None,
             configuration=lambda: iter(()),
@@ -56,13 +62,6 @@ async def test_an_image_that_cannot_be_pulled_is_a_warning(tmp_path: Path) -> No
     (problem,) = await problems(tmp_path, nginx="no such tag")
     assert (problem.level, problem.subject) == ("warning", "image nginx")
     assert "no such tag" in problem.text
-
-
-async def test_an_image_that_a_full_disk_has_refused_needs_room(tmp_path: Path) -> None:
-    """The free space has changed since then, and with it the text of the disk's problem."""
-    why = f"the disk of {tmp_path}/cache is full: 0 B are free, and 1.0 GiB are reserved"
-    (problem,) = await problems(tmp_path, nginx=why)
-    assert "make room" in problem.remedy
 
 
 async def test_a_problem_that_quotes_bytes_other_than_utf8_can_be_sent(tmp_path: Path) -> None:

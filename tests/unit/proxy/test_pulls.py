@@ -13,7 +13,7 @@ from aiohttp import web
 from eagle_node.api.schema import ImagePull
 from eagle_node.cli.run import JsonLines
 from eagle_node.common.check_image import CHECK_AGENT
-from eagle_node.common.errors import Denied, Unavailable
+from eagle_node.common.errors import Denied, DiskFailure, NoSpace, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.pulls import NODE_STOPPED, Pulls
@@ -88,6 +88,26 @@ def new_pulls() -> tuple[Pulls, list[ImagePull]]:
     return Pulls(Metrics(), reported.append, idle_s=0.01), reported
 
 
+@pytest.mark.parametrize(
+    ("error", "remedies"),
+    [
+        (NoSpace("it is full"), ["make room on the disk, or raise --cache-size"]),
+        (DiskFailure("it is full"), ["make room on the disk, or repair it"]),
+        (ConnectionResetError(), []),
+    ],
+)
+async def test_a_failed_pull_has_the_remedy_for_its_error_unless_the_client_has_left(
+    error: Exception, remedies: list[str]
+) -> None:
+    pulls, _ = new_pulls()
+    reported: list[str] = []
+    pulls.on_failed.append(lambda _, failure: reported.append(failure.remedy))
+    with pytest.raises(type(error)), pulls.blob(REQUEST, BLOB):
+        raise error
+    pulls.close()
+    assert reported == remedies
+
+
 async def test_a_pull_of_some_layers_ends_when_the_client_is_idle() -> None:
     pulls, reported = new_pulls()
     with pulls.manifest(REQUEST, IMAGE) as progress:
@@ -154,11 +174,11 @@ async def test_a_pull_that_the_shutdown_aborts_fails_even_if_another_range_succe
         pulls.stop()
         raise ConnectionResetError
     pulls.close()
-    assert [each.error for each in reported] == [NODE_STOPPED]
+    assert [each.error for each in reported] == [NODE_STOPPED.text]
 
 
 async def test_closing_fails_pulls_with_active_requests() -> None:
     pulls, reported = new_pulls()
     with pulls.blob(REQUEST, BLOB):
         pulls.close()
-    assert [each.error for each in reported] == [NODE_STOPPED]
+    assert [each.error for each in reported] == [NODE_STOPPED.text]
