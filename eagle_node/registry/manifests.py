@@ -380,9 +380,7 @@ class ManifestCache:
             if isinstance(error, Denied) and error.status != 429:
                 if not _is_head(query) or error.status in DENIAL_STATUSES:  # a GET may work
                     self._recent[key] = error.copy()
-                await self._revoke(query, error)
-                if error.status == 404:
-                    await self._note_absence(query, error)
+                await self._record_denial(query, error)
                 raise
             if found := await self._stale(query):
                 return replace(found, rate_limited=isinstance(error, Denied))
@@ -433,19 +431,6 @@ class ManifestCache:
                 return None
         return self.authorizations.max_stale_s
 
-    async def _note_absence(self, query: Query, denial: Denied) -> None:
-        """Record the 404 for a known tag, or for one of signatures.
-
-        To revoke the digest's permission is not enough, because pulls by other names renew it.
-        """
-        if not isinstance(query, ManifestQuery) or query.is_digest:
-            return
-        digests = await self._last_digests(query, any_accept=True)
-        for digest in digests:
-            self.authorizations.revoke(_confirmation(query, digest), query.credentials, denial)
-        if digests or _is_for_referrers(query):
-            self.authorizations.put_allowed(_absence(query), query.credentials)
-
     async def _revalidate(self, query: ManifestQuery) -> Manifest | None:
         """The stored manifest, if a HEAD confirms it. None: a GET is needed.
 
@@ -489,8 +474,20 @@ class ManifestCache:
         stored = await self._store.get(digest, query.registry)
         return stored and replace(stored, age_s=permission.age_s)
 
-    async def _revoke(self, query: Query, denial: Denied) -> None:
-        """Revoke the client's permissions for the digest, or for all digests of the tag.
+    async def _record_denial(self, query: Query, denial: Denied) -> None:
+        """Revoke what ``denial`` ends, and record the 404 for a known tag or one of signatures.
+
+        To revoke the digest's permission is not enough, because pulls by other names renew it.
+        """
+        digests = await self._last_digests(query, any_accept=True)
+        self._revoke(query, digests, denial)
+        if _is_absent(query, denial) and (digests or _is_for_referrers(query)):
+            for digest in digests:
+                self.authorizations.revoke(_confirmation(query, digest), query.credentials, denial)
+            self.authorizations.put_allowed(_absence(query), query.credentials)
+
+    def _revoke(self, query: Query, digests: Sequence[Digest], denial: Denied) -> None:
+        """Revoke the client's permissions for ``digests``.
 
         The 404 for an unknown tag revokes nothing. On a full disk, any revocation ends all stored
         permissions.
@@ -500,7 +497,6 @@ class ManifestCache:
                 return
             case "document" if denial.status in DENIAL_STATUSES:
                 denial = Denied(str(denial), status=404, code="")  # it covers no other name
-        digests = await self._last_digests(query, any_accept=True)
         if not digests and denies_repository(denial):
             digests = [_UNKNOWN]
         for digest in digests:
@@ -557,7 +553,12 @@ def _confirmation(query: Query, digest: Digest) -> BlobRef:
     return BlobRef(query.repository, digest_of(name), is_manifest=True)
 
 
-def _absence(query: ManifestQuery) -> BlobRef:
+def _is_absent(query: Query, denial: Denied) -> bool:
+    """Whether ``denial`` says that the tag does not exist."""
+    return isinstance(query, ManifestQuery) and not query.is_digest and denial.status == 404
+
+
+def _absence(query: Query) -> BlobRef:
     """The name of a permission that opens nothing, and only dates a 404 for a tag."""
     return query.permission(digest_of(f"no {query.reference}".encode("utf-8", "surrogateescape")))
 
