@@ -23,6 +23,7 @@ from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.cli.node_api import running_node
 from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database
+from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.registry.authorization import AuthorizationStore
 from eagle_node.registry.credentials import ANONYMOUS
@@ -447,15 +448,26 @@ async def test_a_disk_that_fails_in_the_middle_fails_no_pull(
         assert "Traceback" not in seeder.log() + host.log()
 
 
-async def test_a_request_waits_only_once_for_a_revocation_on_a_stalled_disk(ext4: Path) -> None:
-    """Each wait takes 3 s, and the clients of a hub give up after 10."""
+async def test_a_request_waits_only_once_for_a_revocation_on_a_stalled_disk(
+    ext4: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Each wait takes 3 s, and the clients of a hub give up after 10.
+
+    The end of the first wait is logged. The request must have ended by then.
+    """
     revoked = BlobRef(Repository(NAME, REPOSITORY), digest_of(b"revoked"))
+
+    async def revoke_and_get() -> object:
+        store.revoke(revoked, ANONYMOUS)
+        return await store.get(revoked, ANONYMOUS)
+
     async with AuthorizationStore(ext4, limit_s=60) as store:
         store.allowed(revoked, ANONYMOUS)
         assert await store.get(revoked, ANONYMOUS) is not None
-        async with stalled(ext4), asyncio.timeout(5.9):
-            store.revoke(revoked, ANONYMOUS)
-            assert await store.get(revoked, ANONYMOUS) is None
+        async with stalled(ext4), background(revoke_and_get(), name="request") as request:
+            await until(lambda: "the disk has not answered for 3 s" in caplog.text)
+            assert request.done()
+            assert request.result() is None
 
 
 async def test_a_blob_store_on_a_stalled_disk_fails_the_start(ext4: Path) -> None:
