@@ -153,6 +153,5 @@ class KeyService:
         Only replicas need this: other nodes get the catalog back from them.
         """
         await self._catalog.use_keys(key_ids(keys))
-        await self._catalog.retry_save()
         if problem := self._catalog.problem:
             raise UsageError(f"its imports would be lost: {problem}; make room on that disk")

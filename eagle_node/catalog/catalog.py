@@ -102,8 +102,8 @@ class Catalog:
         await self.use_keys(key_ids)
 
     async def use_keys(self, key_ids: Set[str]) -> None:
-        """Record the ids of the cluster's keys, which a rotation changes."""
-        if key_ids != self._key_ids:
+        """Record the ids of the cluster's keys, which a rotation changes, or else set `problem`."""
+        if key_ids != self._key_ids or self.problem:
             self._key_ids = key_ids
             await self.save()
 

@@ -119,6 +119,21 @@ async def test_a_node_that_cannot_write_follows_the_changes_of_others(tmp_path: 
     assert (await loaded(tmp_path / "here")).imported == other.imported
 
 
+async def test_keys_that_were_not_written_are_written_at_the_next_attempt(tmp_path: Path) -> None:
+    here = await loaded(tmp_path)
+    await here.add({NAME: content(b"a")}, 3)
+    obstacle = tmp_path / "entries.json"
+    obstacle.unlink()
+    obstacle.mkdir()
+    keys = frozenset({"second"})
+    await here.use_keys(keys)
+    assert "cannot write" in here.problem
+    obstacle.rmdir()
+    await here.use_keys(keys)
+    assert not here.problem
+    assert (await loaded(tmp_path, keys=keys)).imported == here.imported
+
+
 async def test_an_import_has_its_first_replica_as_soon_as_it_is_on_disk(tmp_path: Path) -> None:
     """Only holders make replicas, and the node may be killed at once."""
     await (await loaded(tmp_path)).add({NAME: content(b"a")}, 3)
