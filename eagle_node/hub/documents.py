@@ -99,8 +99,19 @@ class HubQuery(DocumentQuery, frozen=True):
     def is_immutable(self) -> bool:
         """Whether it is about a commit."""
         route = self.route
-        is_of_commit = isinstance(route, FileRoute) or route.what in _OF_COMMIT
-        return is_of_commit and route.reference.is_commit
+        return _is_of_commit(route) and route.reference.is_commit
+
+    @property
+    def branch(self) -> str:
+        """See `DocumentQuery.branch`."""
+        route = self.route
+        if not _is_of_commit(route) or route.reference.is_commit:
+            return ""
+        return route.reference.revision
+
+    def denies_branch(self, denial: Denied) -> bool:
+        """Another 404 may concern only a file, a route of the API, or this client."""
+        return denial.code == "RevisionNotFound"
 
     def permission(self, digest: Digest) -> BlobRef:
         """It is in the repository of the files, so that a refusal of either covers both."""
@@ -138,6 +149,11 @@ class HubQuery(DocumentQuery, frozen=True):
         if is_basic or denial.status == 401 or denial.code in _NO_ACCESS:
             return "repository"
         return "document" if self.is_page else "nothing"
+
+
+def _is_of_commit(route: ApiRoute | FileRoute) -> bool:
+    """Whether the answer depends on nothing but the commit that the revision leads to."""
+    return isinstance(route, FileRoute) or route.what in _OF_COMMIT
 
 
 class HubFile(Struct, frozen=True, kw_only=True):

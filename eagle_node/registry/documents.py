@@ -77,6 +77,15 @@ class DocumentQuery(Struct, frozen=True):
         """Whether a stored answer stays right, so that only the permission is asked for again."""
         return False
 
+    @property
+    def branch(self) -> str:
+        """The branch or tag whose content the answer describes; empty if there is none."""
+        return ""
+
+    def denies_branch(self, denial: Denied) -> bool:
+        """Whether ``denial`` says that the `branch` does not exist."""
+        return False
+
     def permission(self, digest: Digest) -> BlobRef:
         """The name under which the permission for the answer with this digest is cached."""
         return BlobRef(self.repository, digest, is_manifest=True)

@@ -418,18 +418,19 @@ class ManifestCache:
     async def _tag_age_s(self, query: Query, digest: Digest) -> float | None:
         """The time since a tag or branch has led to ``digest``; the longest if that is unknown.
 
-        None if the client has got a 404 for the tag since then.
+        None if the client has got a 404 for the tag or branch since then.
         """
         if _is_immutable(query):
             return 0.0
         last = await self.authorizations.get_stale(_confirmation(query, digest), query.credentials)
-        if last is not None:
-            return last.age_s
-        if isinstance(query, ManifestQuery):
+        if last is not None and isinstance(query, ManifestQuery):
+            return last.age_s  # a newer 404 is an anonymous client's, and may hide a private tag
+        age_s = self.authorizations.max_stale_s if last is None else last.age_s
+        if _tag_of(query):
             absence = await self.authorizations.get_stale(_absence(query), query.credentials)
-            if absence is not None:
+            if absence is not None and absence.age_s < age_s:
                 return None
-        return self.authorizations.max_stale_s
+        return age_s
 
     async def _revalidate(self, query: ManifestQuery) -> Manifest | None:
         """The stored manifest, if a HEAD confirms it. None: a GET is needed.
@@ -475,13 +476,13 @@ class ManifestCache:
         return stored and replace(stored, age_s=permission.age_s)
 
     async def _record_denial(self, query: Query, denial: Denied) -> None:
-        """Revoke what ``denial`` ends, and record the 404 for a known tag or one of signatures.
+        """Revoke what ``denial`` ends, and record the 404 for a tag or branch.
 
         To revoke the digest's permission is not enough, because pulls by other names renew it.
         """
         digests = await self._last_digests(query, any_accept=True)
         self._revoke(query, digests, denial)
-        if _is_absent(query, denial) and (digests or _is_for_referrers(query)):
+        if _is_absence_needed(query, denial, is_stored=bool(digests)):
             for digest in digests:
                 self.authorizations.revoke(_confirmation(query, digest), query.credentials, denial)
             self.authorizations.put_allowed(_absence(query), query.credentials)
@@ -553,14 +554,29 @@ def _confirmation(query: Query, digest: Digest) -> BlobRef:
     return BlobRef(query.repository, digest_of(name), is_manifest=True)
 
 
-def _is_absent(query: Query, denial: Denied) -> bool:
-    """Whether ``denial`` says that the tag does not exist."""
-    return isinstance(query, ManifestQuery) and not query.is_digest and denial.status == 404
+def _tag_of(query: Query) -> str:
+    """The tag or branch that ``query`` names; empty if it names none."""
+    if isinstance(query, DocumentQuery):
+        return query.branch
+    return "" if query.is_digest else query.reference
+
+
+def _is_absence_needed(query: Query, denial: Denied, *, is_stored: bool) -> bool:
+    """Whether ``denial`` says that a tag or branch does not exist, and an outage needs that.
+
+    A branch has many documents, so another one may be stored.
+    """
+    if denial.status != 404 or not _tag_of(query):
+        return False
+    if isinstance(query, DocumentQuery):
+        return query.denies_branch(denial)
+    return is_stored or _is_for_referrers(query)
 
 
 def _absence(query: Query) -> BlobRef:
-    """The name of a permission that opens nothing, and only dates a 404 for a tag."""
-    return query.permission(digest_of(f"no {query.reference}".encode("utf-8", "surrogateescape")))
+    """The name of a permission that opens nothing, and only dates a 404 for a tag or branch."""
+    name = f"no {_tag_of(query)}".encode("utf-8", "surrogateescape")
+    return BlobRef(query.repository, digest_of(name), is_manifest=True)
 
 
 def _is_for_referrers(query: Query) -> bool:

@@ -19,6 +19,7 @@ from tests.support.model_clients import HuggingFace, files_in
 from tests.support.node import EAGLE_NODE, Node, cluster_key, eagle_node
 from tests.support.process import run
 from tests.support.pulls import traffic
+from tests.support.waiting import until_value
 
 API = f"/hf/api/models/{MODEL}"
 BRIEF = ("--tag-ttl=0.2", "--authorization-ttl=0.2")
@@ -39,6 +40,38 @@ async def pages(node: Node, path: str) -> list[bytes]:
         found.append(page.body)
         url = next_link([page.headers.get("Link", "")])
     return found
+
+
+@pytest.mark.parametrize("noticed_by", [0, 1, 2], ids=["file", "revision", "tree"])
+async def test_a_deleted_branch_does_not_come_back_in_an_outage(
+    tmp_path: Path, noticed_by: int
+) -> None:
+    """One 404 ends all its documents. Its commit stays, and so does a new branch of its name."""
+
+    async def statuses(revision: str) -> list[int]:
+        return [(await http.get(url.format(revision))).status for url in urls]
+
+    async with mirrors(tmp_path, 2, *BRIEF) as here:
+        hub, (_, host) = here.hub, here.nodes
+        paths = (f"/hf/{MODEL}/resolve/{{}}/README.md", API + "/revision/{}", API + "/tree/{}")
+        urls = [host.proxy_url + path for path in paths]
+        branches = hub.repositories[MODEL].branches
+        commit = branches["old"] = branches["main"]
+        for revision in ("main", "old", commit):
+            assert await statuses(revision) == [200] * 3
+        del branches["old"]
+        notice = partial(http.get, urls[noticed_by].format("old"))
+        await until_value(notice, lambda answer: answer.status == 404)
+        assert await statuses("main") == [200] * 3
+        await begin_outage(hub)
+        assert await statuses("old") == [502] * 3
+        assert await statuses("main") == await statuses(commit) == [200] * 3
+
+        hub.status = 0
+        branches["old"] = commit
+        await until_value(partial(statuses, "old"), lambda found: found == [200] * 3)
+        await begin_outage(hub)
+        assert await statuses("old") == [200] * 3
 
 
 @pytest.mark.parametrize(
