@@ -90,7 +90,8 @@ class KnownImages:
     """The known images, and the image names of each blob, latest first.
 
     A manifest inherits the names of the tag or index that refers to it. A blob inherits those of
-    its manifests. A blob that ``has_pin`` stays part of some image, so that it can be unpinned.
+    its manifests. A referrer is also named by its subject's `REFERRERS_TAG`. A blob that
+    ``has_pin`` stays part of some image, so that it can be unpinned.
     """
 
     def __init__(self, has_pin: Callable[[Digest], bool] = lambda _: False) -> None:
@@ -108,6 +109,12 @@ class KnownImages:
     def name(self, digest: Digest) -> str:
         """The latest name of a blob, or ""."""
         return next(iter(self.names(digest)), "")
+
+    def is_referrer(self, image: KnownImage) -> bool:
+        """Whether it belongs to another image, as a signature does, and has no tag of its own."""
+        if "@" in image.name:
+            return any(map(is_attachment, self.names(image.manifests[0])))
+        return is_attachment(image.name)
 
     def record_blob(self, blob: BlobRef) -> None:
         """Record the repository from which a blob is requested."""
@@ -156,6 +163,8 @@ class KnownImages:
                 if digest in image.manifests
                 and name.startswith((f"{repository}:", f"{repository}@"))
             ] or [f"{repository}@{digest}"]
+        if named.subject is not None:
+            names = [*names, f"{repository}:{named.subject.replace(':', '-')}"]
         if digest is not None:
             self._add_names(digest, names)
             for name in images:
@@ -375,12 +384,12 @@ class CachedImages(Struct, frozen=True):
     async def rows(self, text: str) -> schema.Images:
         """Images with at least one cached blob, the latest first.
 
-        Tags of signatures are listed only if pinned or searched for: an image may have one too.
+        Referrers are listed only if pinned, or searched for by tag or digest.
         """
         found = [each for each in self._present() if text.lower() in each.name.lower()]
-        if "sha256-" not in text.lower():
+        if not re.search("sha256|@", text.lower()):
             found = [
-                each for each in found if not is_attachment(each.name) or self._is_pinned(each)
+                each for each in found if not self.images.is_referrer(each) or self._is_pinned(each)
             ]
         with suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(_COUNT_TIMEOUT_S):

@@ -107,6 +107,8 @@ class ManifestContent(Struct, frozen=True):
 
     A repeated layer stands only at its last place. Empty for a build cache: it has no such order.
     """
+    subject: Digest | None = None
+    """The manifest that a signature, an SBOM or another artifact refers to. None for an image."""
 
 
 def manifest_content(body: bytes) -> ManifestContent:
@@ -121,10 +123,16 @@ def manifest_content(body: bytes) -> ManifestContent:
             if _media_type(config) == _BUILD_CACHE:
                 return ManifestContent(blobs=blobs)
             downwards = _distinct(reversed(upwards))
-            return ManifestContent(blobs=blobs, layers=downwards[::-1][:_MAX_BLOBS])
+            return ManifestContent(
+                blobs=blobs,
+                layers=downwards[::-1][:_MAX_BLOBS],
+                subject=_artifact_subject(document),
+            )
         case {"manifests": list(manifests)}:
             digests = [each.digest for each in map(_blob, manifests) if each is not None]
-            return ManifestContent(manifests=digests[:_MAX_BLOBS])
+            return ManifestContent(
+                manifests=digests[:_MAX_BLOBS], subject=_artifact_subject(document)
+            )
     return ManifestContent()
 
 
@@ -156,10 +164,21 @@ def artifact_config_type(body: bytes) -> str:
 
     Old images have general types, such as ``application/octet-stream`` (moby, issue 22378).
     """
-    match _manifest_document(body):
+    return _artifact_config_type(_manifest_document(body))
+
+
+def _artifact_config_type(document: object) -> str:
+    match document:
         case {"config": {"mediaType": str(kind)}} if "/vnd." in kind and kind not in IMAGE_CONFIGS:
             return kind
     return ""
+
+
+def _artifact_subject(document: dict[str, Any]) -> Digest | None:
+    """See `ManifestContent.subject`. An image may have a subject too, such as a converted one."""
+    is_artifact = document.get("artifactType") or _artifact_config_type(document)
+    subject = _blob(document.get("subject"))
+    return subject.digest if subject and is_artifact else None
 
 
 def _document(body: bytes) -> Any:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import pytest_asyncio
@@ -22,8 +25,9 @@ from tests.integration.content.documents import (
 from tests.support import http
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME
-from tests.support.pulls import REPOSITORY, manifest_url, refusal
+from tests.support.pulls import REPOSITORY, manifest_url, refusal, resolve_and_pull
 from tests.support.referrers_registry import ReferrersRegistry, referrers_registry
+from tests.support.site import scripted_site
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -90,6 +94,31 @@ async def test_referrers_are_listed_by_filter_and_by_page(here: Cluster) -> None
     assert not any("ns=" in each for each in registry.asked)
     malformed = f"{peer.proxy_url}/v2/{REPOSITORY}/referrers/sha256:12?ns={NAME}"
     assert "not a digest" in await refusal(malformed, status=400)
+
+
+async def test_a_referrer_is_not_listed_as_an_image_unless_it_is_searched_for(
+    tmp_path: Path,
+) -> None:
+    """Clients fetch it by digest. An image with a subject is listed. A restart changes nothing."""
+    converted = image("converted")
+    body = json.loads(converted.body) | {"subject": descriptor(OCI_MANIFEST, SUBJECT.body)}
+    converted = replace(converted, body=json.dumps(body).encode())
+
+    async def listed(query: str = "") -> list[str]:
+        return [each["digest"] for each in (await node.api(f"/v1/images?q={query}"))["images"]]
+
+    async with scripted_site(tmp_path) as here:
+        node = await here.node("a")
+        for document in (SIGNATURES[0], converted):
+            digest = digest_of(document.body)
+            here.registry.add_manifest(digest, document.body)
+            blobs = list(map(here.registry.add, document.blobs))
+            await resolve_and_pull(node, digest, digest, blobs)
+        assert await listed() == [digest_of(converted.body)]
+        await node.restart()
+        assert await listed() == [digest_of(converted.body)]
+        signature = digest_of(SIGNATURES[0].body)
+        assert await listed(signature) == [signature]
 
 
 async def test_without_the_api_there_is_the_fallback_tag(here: Cluster) -> None:
