@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from eagle_node.api.events import EventLog
 from eagle_node.api.rollouts import MAX_TEXT
 from eagle_node.api.schema import Event, History, ImagePull, PeerRate, PreheatJob, TransferStatus
-from eagle_node.app.images import KnownImages, traffic_status
+from eagle_node.app.images import traffic_status
 from eagle_node.app.parts import Parts
 from eagle_node.common import ticks
 from eagle_node.common.errors import Finding, warning
@@ -311,21 +311,30 @@ def follow_rollouts(parts: Parts) -> RolloutService:
         observer,
         parts.downloads,
         parts.tracker,
-        partial(_subject_of, parts.images),
+        partial(_subject_of, parts),
         has_key=parts.identity is not None,
     )
     parts.work["roll-outs"] = service.run
     return service
 
 
-def _subject_of(images: KnownImages, digest: Digest) -> Subject:
-    """The latest image with this blob or manifest. A blob without one is a subject of its own."""
+def _subject_of(parts: Parts, digest: Digest) -> Subject:
+    """The latest image with this blob or manifest, or else the import of a replica.
+
+    Any other blob is a subject of its own.
+    """
+    images = parts.images
     names = images.names(digest)
     by_digest = (each for each in reversed(images.by_name.values()) if "@" in each.name)
     for image in chain(filter(None, map(images.by_name.get, names)), by_digest):
         if digest in image.sizes or digest in image.manifests:
             top = image.manifests[0] if image.manifests else min(image.sizes)
             return Subject(digest=top, name=image.name, sizes=image.sizes, configs=image.configs)
+    replicas = {*parts.catalog.held, *parts.replica_finder.sources}
+    for imported in parts.catalog.imported.values():
+        content = imported.content
+        if digest == content.digest or (imported.id in replicas and digest in content.blobs):
+            return Subject(digest=content.digest, name=imported.name, sizes=content.blobs)
     return Subject(digest=digest, name=f"{names[0]}@{digest}" if names else "", sizes={})
 
 

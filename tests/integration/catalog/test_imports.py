@@ -16,6 +16,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from eagle_node.api.client import ApiClient
 from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
@@ -299,6 +300,20 @@ async def test_a_holder_learns_that_a_node_has_no_room_however_many_imports_it_h
     join = ("--role=auto", UNMEASURED, *member[-2:], f"--join=127.0.0.1:{node.port('peer')}")
     async with eagle_node(tmp_path / "small", *join, "--cache-size=1M"):
         await node.until_status(lambda s: "1 of 3 replicas" in str(s["problems"]), timeout=60)
+
+
+async def test_the_copy_of_a_replica_is_one_rollout(
+    tmp_path: Path, member: tuple[str, ...], node: Node
+) -> None:
+    image = random_image(tmp_path / "image", [2 * MIB] * 3)
+    join = ("--role=auto", UNMEASURED, *member[-2:], f"--join=127.0.0.1:{node.port('peer')}")
+    async with eagle_node(tmp_path / "b", *join) as second, ApiClient(second.api_url) as api:
+        await until_converged(node, second)
+        await imported(node, image.layout, IMAGE)
+        found = await until_value(
+            api.rollouts, lambda found: any(each.ended_s for each in found.rollouts)
+        )
+    assert [(each.image, each.digest) for each in found.rollouts] == [(IMAGE, image.digest)]
 
 
 async def test_a_replica_survives_a_smaller_cache_and_repairs_itself(
