@@ -52,7 +52,6 @@ from eagle_node.registry.names import BadName, Repository, authority_of, check_p
 log = logging.getLogger(__name__)
 LOOP_HEADER = "CDN-Loop"
 """Names the cluster to mirrors and proxies, since one may be a node of it (RFC 8586)."""
-"""How messages name the settings that choose the served repositories."""
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?::([0-9]{1,5}))?\Z")
 _LINK_TARGET = re.compile(r"<([^<>]*)>")
 """RFC 8288 section 3. A URI contains neither bracket, so the search takes linear time."""
