@@ -85,6 +85,9 @@ class BlobFile:
         """Where they come from at this moment."""
         self.has_used_peers = False
         """Whether any of its pieces may have been checked only against another node's hashes."""
+        self._is_resumed = not is_verified and bool(hashes.known)
+        self.may_have_earlier_pieces = self._is_resumed
+        """Whether a range or an earlier download may have left pieces that no digest has proved."""
         self.has_other_writer = False
         """Whether unverified bytes may overwrite pieces that are here. None is fresh then."""
         self.changed = Signal()
@@ -98,7 +101,6 @@ class BlobFile:
         self._open_files: BlobFiles | None = files
         self._error: EagleError | None = None
         self._received = 0
-        self._is_resumed = not is_verified and bool(hashes.known)
 
         self._on_damage = on_damage
         self._dropped = IntervalSet()

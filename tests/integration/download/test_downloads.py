@@ -74,6 +74,37 @@ async def test_wrong_content_lacks_its_last_byte_and_is_not_kept(
     assert total(node.metrics.digest_mismatches) == 1
 
 
+@pytest.mark.parametrize("is_open", [True, False], ids=["open", "closed"])
+@pytest.mark.parametrize("asker", ["client", "preheat", "child"])
+async def test_a_wrong_range_fails_no_later_request_that_waits_for_the_digest(
+    nodes: Nodes, asker: str, is_open: bool
+) -> None:
+    data = DATA if asker == "preheat" else DATA[: 100 * KIB]
+    blob = blob_of(data)
+    node = await nodes.start(linger_s=60.0 if is_open else 0.0)
+    source = node.origins.add(data)
+    source.data = bytes(len(data))
+    assert await node.read(blob, ByteRange(0, 9)) == bytes(9)
+    if not is_open:
+        await node.until_idle()
+    source.data = data
+    if asker == "preheat":
+        await node.manager.fetch(blob, RIGHT)
+    reader = await nodes.start(node) if asker == "child" else node  # no origin has it for the child
+    assert await reader.read(blob) == data
+
+
+async def test_an_origin_that_stays_wrong_after_a_range_sends_one_more_copy(
+    node: LocalNode,
+) -> None:
+    source = node.origins.add(DATA)
+    source.data = bytes(SIZE)
+    await node.read(BLOB, ByteRange(0, 9))
+    with pytest.raises(DigestMismatch):
+        await node.manager.fetch(BLOB, RIGHT)
+    assert source.sent == 2 * SIZE
+
+
 async def test_a_denied_download_continues_with_the_latest_credentials(
     nodes: Nodes, node: LocalNode
 ) -> None:
