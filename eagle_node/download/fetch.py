@@ -311,6 +311,8 @@ class _Fetch:
         )
         if (error := choice.stall(now, need)) is not None:
             self._call_failed(error)
+        if self._roots.has_overtaken() and choice.called_node not in choice.parents(now):
+            choice.call_again()
         choice.update(now, need)
         self._follow_call()
         if choice.wait is Wait.HOLDERS and self._lookup is None:

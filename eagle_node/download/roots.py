@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
+from msgspec import Struct
+
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.net import Address
@@ -23,6 +25,13 @@ from eagle_node.registry.credentials import Credentials
 
 _MIN_VOUCHED = 1 << 20
 """A smaller blob is hashed in less time than the wait for a verdict takes."""
+
+
+class _Pause(Struct, frozen=True):
+    """The called node's window waits for requests of the bytes before ``offset``."""
+
+    call: Call
+    offset: int
 
 
 class Roots:
@@ -53,6 +62,8 @@ class Roots:
         """The nodes to which the blob may still be on its way, by a referral. They may wait."""
         self._available = 0
         """For a stream or a range: a called node has had the bytes before this offset."""
+        self._pause: _Pause | None = None
+        """That of the latest reply."""
 
     def is_at_seeder(self, offset: int) -> bool:
         """Whether a called node has had the byte at ``offset``. Threads may call it."""
@@ -75,6 +86,15 @@ class Roots:
         could claim it under the other's root, two hosts could ask each other for that piece.
         """
         return self.run is not None and self._choice.call is not None and offset >= self._available
+
+    def has_overtaken(self) -> bool:
+        """Whether the called node's window waits for requests of bytes that this fetch has passed.
+
+        If they have come from another source, only a call from the new position moves that window.
+        """
+        if self._pause is None or self._pause.call is not self._choice.call:
+            return False
+        return self._pause.offset <= self._start()
 
     def stop_streaming(self) -> None:
         """Ask for the roots of the rest."""
@@ -100,12 +120,13 @@ class Roots:
                     if call is not self._choice.call:
                         return
                     call.note_reply(clock.now())
+                    self._note_pause(call, request, reply)
                     if isinstance(reply, Referral) and request.accepts_referral and not has_header:
                         self._follow_referral(call.source, reply)
                     elif isinstance(reply, Header) and not has_header:
                         has_header = True
                         await self._begin(call, request, reply)
-                    elif isinstance(reply, Heartbeat) and self._needs_new_call(request, reply):
+                    elif isinstance(reply, Heartbeat) and self._needs_new_call(request):
                         self._choice.call_again()
                         return
                     else:
@@ -125,19 +146,18 @@ class Roots:
             self._expected_holders.update(each.address for each in referral.holders)
         self._choice.call_again()
 
-    def _needs_new_call(self, request: FetchCall, heartbeat: Heartbeat) -> bool:
-        return self._lacks_earlier_root(request) or self._has_overtaken(request, heartbeat)
+    def _needs_new_call(self, request: FetchCall) -> bool:
+        return self._lacks_earlier_root(request) or self.has_overtaken()
 
     def _lacks_earlier_root(self, request: FetchCall) -> bool:
         """Whether a piece before the call's start was lost meanwhile, and has no root."""
         return self._start() < request.start and not self.is_next_at_seeder()
 
-    def _has_overtaken(self, request: FetchCall, heartbeat: Heartbeat) -> bool:
-        """Whether the called node's window waits for requests of bytes that this fetch has passed.
-
-        They have come from another source. Only a call from the new position moves that window.
-        """
-        return heartbeat.is_paused and request.start < heartbeat.available <= self._start()
+    def _note_pause(self, call: Call, request: FetchCall, reply: protocol.Reply) -> None:
+        """A pause at the call's start does not count: a new call would begin there too."""
+        self._pause = None
+        if isinstance(reply, Heartbeat) and reply.is_paused and request.start < reply.available:
+            self._pause = _Pause(call, reply.available)
 
     def _note(self, call: Call, reply: protocol.Reply, *, has_header: bool) -> None:
         file = self._download.file if has_header else None

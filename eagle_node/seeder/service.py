@@ -389,6 +389,8 @@ class _RootStream:
         self._scheduler = scheduler
         self._rest = wanted
         """The spans whose hashes have not been here yet."""
+        self._paused_at: int | None = None
+        """``available`` of the latest heartbeat that has said that the window waits."""
 
     async def replies(self, header: Header) -> Replies:
         """``header``, then roots and heartbeats. Raises the errors of file and download.
@@ -452,24 +454,37 @@ class _RootStream:
                 raise Unavailable("its bytes come from nodes that it does not trust")
             if not self._rest.length and download is None:
                 return
-            if monotonic() >= heartbeat_at:
+            if monotonic() >= heartbeat_at or self._must_report_pause(file, cursor):
                 heartbeat_at = self._caller.next_heartbeat()
+                is_paused = file.window.is_paused_at(cursor.offset)
+                if is_paused:
+                    self._paused_at = self._rest.start
                 yield Heartbeat(
                     received=file.progress,
                     is_queued=download in self._scheduler.queued,
                     available=self._rest.start,
-                    is_paused=file.window.is_paused_at(cursor.offset),
+                    is_paused=is_paused,
                 )
             has_news = partial(self._has_news, file, cursor, download)
             await file.changed.wait(seen, heartbeat_at - monotonic(), has_news)
 
     def _has_news(self, file: BlobFile, cursor: Cursor, download: Download | None) -> bool:
-        """Whether the call may have a root to send, or may end. Most changes are for others."""
+        """Whether the call may have a reply to send, or may end. Most changes are for others."""
         if download is None or download.finished.done() or file.error is not None:
             return True
         if not (self._is_incomplete(file, cursor) and file.window.can_hold_segments):
             return True
-        return cursor.wants_roots and self._ready_stop(file) > self._rest.start
+        has_root = cursor.wants_roots and self._ready_stop(file) > self._rest.start
+        return has_root or self._must_report_pause(file, cursor)
+
+    def _must_report_pause(self, file: BlobFile, cursor: Cursor) -> bool:
+        """Whether the window waits for its first request, and the caller does not know where.
+
+        The caller hears that at once: if it gets the bytes elsewhere, it has to call again.
+        """
+        if not (cursor.wants_roots and file.window.is_sliding) or cursor.offset > self._call.start:
+            return False
+        return self._paused_at != self._rest.start and file.window.is_paused_at(cursor.offset)
 
     def _is_incomplete(self, file: BlobFile, cursor: Cursor) -> bool:
         """Whether the call waits for bytes, or for a verdict."""

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
 
 import pytest
+from msgspec.structs import replace
 
 from eagle_node.cache.window import Cursor, Reading
 from eagle_node.common.layout import layout_of
@@ -16,8 +17,8 @@ from eagle_node.common.tasks import background
 from eagle_node.download.manager import OpenBlob
 from eagle_node.download.reader import FIRST_BYTES, BlobReader
 from eagle_node.peer.protocol import FetchCall, Roots
-from eagle_node.peer.server import Caller, Replies
-from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of
+from eagle_node.peer.server import Caller, HeartbeatPace, Replies
+from tests.integration.download.builders import OTHER_REPOSITORY, RIGHT, LocalNode, Nodes, blob_of
 from tests.integration.download.peers import silent, until_called
 from tests.support import KIB, MIB
 from tests.support.layers import random_bytes
@@ -106,6 +107,29 @@ async def test_the_seeders_window_passes_bytes_that_the_host_has_from_elsewhere(
     host.origins.add(DATA, hold_at=0)
     host.use_seeders(seeder)
     await assert_arrives(host)
+
+
+class NoTicks(HeartbeatPace):
+    """No periodic heartbeat tells a call's progress, so a download that needs one stalls."""
+
+    def next_at(self, host: str, now: float) -> float:
+        return now + 10 * PATIENCE_S
+
+
+def stop_ticks(seeder: LocalNode) -> None:
+    seeder.answer = lambda call, caller: seeder.roots.fetch(call, replace(caller, pace=NoTicks()))
+
+
+async def test_the_seeders_window_keeps_up_with_a_parent_that_has_the_blob_from_another_registry(
+    nodes: Nodes, seeder: LocalNode, host: LocalNode
+) -> None:
+    """The host needs only the seeder's roots, so no upload moves that window."""
+    parent = await nodes.start()
+    await parent.add(DATA, OTHER_REPOSITORY)
+    host.tracker.set_plan([parent])
+    stop_ticks(seeder)
+    await assert_arrives(host)
+    assert (parent.uploaded, seeder.uploaded) == (SIZE, 0)
 
 
 async def test_a_client_that_starts_again_gets_the_blob_along_the_plan(
