@@ -379,6 +379,12 @@ class Window:
         with self._lock:
             return any(run.start <= each.offset < run.stop for each in self._fetching())
 
+    def awaits_upload(self, run: ByteRange) -> bool:
+        """Whether it slides, and an upload of ``run`` would advance a cursor."""
+        with self._lock:
+            fetches = (each for each in self._cursors if each.kind is Reading.FETCH)
+            return self.is_sliding and any(run.start <= each.offset < run.stop for each in fetches)
+
     @property
     def is_waited_for(self) -> bool:
         """Whether readers wait for its sources. False while a full window waits for its readers."""

@@ -223,9 +223,8 @@ class _Upload:
             files = [file for file in files if file.error is None]
             unknown = (file for file in files if not file.pieces.has_hashes(span))
             coming = next((file for file in unknown if _may_wait(file, request, span)), None)
-            for file in files:
-                if _has_root(file, request):
-                    return file
+            if found := [file for file in files if _has_root(file, request)]:
+                return found[0] if len(found) == 1 else _best_for(request.wanted, found)
             if coming is None:
                 raise Unavailable("it does not have these pieces")
             self.state.phase = UploadPhase.STARVED
@@ -356,6 +355,18 @@ def _is_valid(request: TransferRequest, file: BlobFile) -> bool:
     span, wanted = request.root.span, request.wanted
     is_within = span.start <= wanted.start and wanted.stop <= span.stop
     return is_within and file.layout.is_span(span) and file.layout.is_span(wanted)
+
+
+def _best_for(wanted: ByteRange, files: Sequence[BlobFile]) -> BlobFile:
+    """One of several files of a blob, from different origins. A request does not name its origin.
+
+    A window knows the roots of pieces that it has dropped. It moves only by its own uploads.
+    """
+
+    def rank(file: BlobFile) -> tuple[bool, bool]:
+        return not file.missing(wanted), file.window.awaits_upload(wanted)
+
+    return max(files, key=rank)
 
 
 def _is_cached(file: BlobFile, request: TransferRequest) -> bool:

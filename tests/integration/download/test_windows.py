@@ -132,6 +132,27 @@ async def test_the_seeders_window_keeps_up_with_a_parent_that_has_the_blob_from_
     assert (parent.uploaded, seeder.uploaded) == (SIZE, 0)
 
 
+@pytest.mark.parametrize("transfers", ["spans"])
+@pytest.mark.parametrize("offset", [0, 3 * WINDOW], ids=["beside", "ahead"])
+async def test_uploads_move_the_window_of_their_caller_and_not_that_of_another_registry(
+    nodes: Nodes, offset: int
+) -> None:
+    """Both windows know the roots. The other one has these pieces too, or has dropped them."""
+    seeder = await nodes.start(cache_size=4 * WINDOW)
+    seeder.origins.add(DATA)
+    seeder.origins.add(DATA, repository=OTHER_REPOSITORY)
+    host = await nodes.start(seeder)
+    host.origins.add(DATA, hold_at=0)
+    stop_ticks(seeder)
+    with (
+        await seeder.open(blob_of(DATA, OTHER_REPOSITORY)) as other,
+        other.file.window.cursor(Reading.CLIENT, other.file.range, is_whole=True) as cursor,
+    ):
+        await read_on(other, cursor, offset + 1)
+        await assert_arrives(host)
+    assert len(seeder.calls) == 1
+
+
 async def test_a_client_that_starts_again_gets_the_blob_along_the_plan(
     nodes: Nodes, host: LocalNode
 ) -> None:
