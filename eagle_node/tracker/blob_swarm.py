@@ -240,16 +240,15 @@ class BlobSwarm:
             if not (each is member or each.node_id in member.children or each.node_id in failed)
             and self._groups.may_use_zone(member, each.record.info.zone)
         ]
-        for each in others:
-            if each.segments is None:
-                each.fallback_of.add(node_id)
         for stripe in range(max(1, len(member.parents))):
             ancestors = islice(self._ancestors(member, stripe), _MAX_DEPTH)
             usable = [each for each in ancestors if each.node_id not in failed]
             path = [each for each in usable if not each.record.complaints]
             path += [each for each in usable if each.record.complaints or each.is_seeder]
             del path[_ANCESTORS + 1 : -1]
-            peers = islice({each.node_id: each for each in path + others}.values(), MAX_PEERS)
+            peers = list({each.node_id: each for each in path + others}.values())[:MAX_PEERS]
+            for each in peers:
+                each.fallback_of.add(node_id)
             stripes.append(tuple(address_of(each.record.info) for each in peers))
         return tuple(stripes)
 
@@ -273,13 +272,13 @@ class BlobSwarm:
             self._count_rate(self.members[node_id], record.rate)
         return self.members[node_id]
 
-    def _withdraw_fallback(self, holder: SwarmMember) -> None:
-        """Change the plans that list a former holder. It may come to wait for their nodes."""
-        for member in filter(None, map(self.members.get, holder.fallback_of)):
+    def _withdraw_fallback(self, peer: SwarmMember) -> None:
+        """Change the plans that list a peer that leaves or joins again. It may join behind them."""
+        for member in filter(None, map(self.members.get, peer.fallback_of)):
             if member.is_downloading:
                 member.lost_fallbacks += 1
                 self._changed.add((self._key, member.node_id))
-        holder.fallback_of.clear()
+        peer.fallback_of.clear()
 
     def _ancestors(self, member: SwarmMember, stripe: int) -> Iterator[SwarmMember]:
         """The ancestors of ``member`` in ``stripe``, up to one that has the blob."""

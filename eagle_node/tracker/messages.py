@@ -179,7 +179,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     interval_s: Annotated[float, Meta(gt=0, lt=1e9)]
     """The announce interval. A node that misses two is removed."""
     revision: Text = ""
-    """Changes when the parents change, or a fallback has lost the blob."""
+    """Changes when the parents change, or a fallback has lost the blob or joined again."""
     batch_size: BatchSize = 0
     """Bytes of one frame to this node, which passes them on only when it has all; 0: unknown."""
 

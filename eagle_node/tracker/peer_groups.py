@@ -148,9 +148,9 @@ class SwarmMember(Struct):
     children: dict[NodeId, int] = {}
     """Downloaders that take a stripe from it, and how many stripes each."""
     fallback_of: set[NodeId] = set()
-    """Downloaders whose plans have listed it as a holder of the whole blob."""
+    """Downloaders whose plans have listed it."""
     lost_fallbacks: int = 0
-    """How many such holders in its own plans have lost the blob."""
+    """How many peers in its own plans have lost the blob, or joined again."""
     failed: frozenset[NodeId] = frozenset()
     """The peers that it has reported as stalled or unreachable."""
     unknown_seeder: NodeId | None = None

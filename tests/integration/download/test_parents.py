@@ -20,6 +20,7 @@ from eagle_node.download.reader import BlobReader
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import Frame, Header, Heartbeat, TransferRequest
 from eagle_node.tracker.client import TrackerClient
+from eagle_node.tracker.messages import LONG_POLL_S, Announcement, HeldBlob, PlanRequest
 from tests.integration.download.builders import RIGHT, LocalNode, Nodes, blob_of, for_ever, once
 from tests.integration.download.peers import (
     by_spans,
@@ -363,6 +364,34 @@ async def test_a_wave_follows_the_plan_of_a_real_tracker(nodes: Nodes) -> None:
     assert set(await asyncio.gather(*readings)) == {DATA}
     assert source.sent == SIZE
     assert seeder.uploaded < 4 * SIZE
+
+
+@pytest.mark.parametrize("transfers", ["streams"])
+async def test_a_fallback_that_joins_again_behind_its_child_is_left(nodes: Nodes) -> None:
+    """In the chain seeder, first, lacking, last, each end would otherwise wait for the other."""
+    running = await nodes.enter_async_context(tracker())
+
+    async def start(*seeders: LocalNode) -> LocalNode:
+        client = await nodes.enter_async_context(TrackerClient([running.url], timeout_s=60))
+        return await nodes.start(*seeders, tracker=client)
+
+    seeder = await start()
+    source = seeder.origins.add(DATA, hold_at=MIB)
+    first, lacking, last = [await start(seeder) for _ in range(3)]
+    readings = [nodes.start_reading(first, BLOB)]
+    await first.until_received(BLOB, MIB)
+    await running.client.plan(PlanRequest(node=lacking.own.info(), digest=BLOB.digest, size=SIZE))
+    readings.append(nodes.start_reading(last, BLOB))
+    await last.until_received(BLOB, MIB)
+    assert (lacking.transfers, first.uploaded) == (1, MIB)
+
+    # It announces a copy from another registry, and then asks for a plan for its running download.
+    whole = HeldBlob(digest=BLOB.digest, size=SIZE)
+    await running.announce(Announcement(node=first.own.info(), blobs=(whole,)))
+    await until_called(last, transfers=1)
+    source.may_send.set()
+    async with asyncio.timeout(LONG_POLL_S / 2):  # the end of a long poll brings a new plan anyway
+        assert await asyncio.gather(*readings) == [DATA, DATA]
 
 
 @pytest.mark.parametrize("error", [Unavailable("no torrent"), ZeroDivisionError("a bug"), None])
