@@ -23,6 +23,7 @@ from eagle_node.config.shared import SHARED_OPTIONS, read_settings
 from eagle_node.config.values import Role
 from eagle_node.preheat.keeper import checked_name
 from eagle_node.registry.endpoints import Endpoints
+from eagle_node.storage.interface import check_url
 
 log = logging.getLogger(__name__)
 RELOADABLE = ("upload-limit", "download-limit", "cache-size", "cache-reserve", "log-level")
@@ -41,10 +42,12 @@ _MAX_SILENT_WAIT_S = 300.0
 
 
 def check_usable(config: Config) -> None:
-    """Raise `UsageError` for the registries and kept names that a starting node would refuse."""
+    """Raise `UsageError` for registries, kept names and a blob store that a start would refuse."""
     Endpoints(config)
     for entry in config.keep:
         checked_name(entry, config)
+    if config.blob_store:
+        check_url(config.blob_store)
 
 
 def is_removed(config: Config) -> bool:

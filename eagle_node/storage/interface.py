@@ -12,6 +12,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from eagle_node.common.errors import EagleError, UsageError
+from eagle_node.storage.urls import BUCKET_SCHEMES, parse_bucket_options, parse_directory
 
 _MAX_NAME_LENGTH = 512
 """Characters; S3 and GCS allow 1024 bytes, prefix included."""
@@ -21,7 +22,7 @@ GROUP = "eagle_node.storage"
 _BUILT_IN = {
     "file": "eagle_node.storage.obstore:open_file",
     "memory": "eagle_node.storage.obstore:open_memory",
-    **dict.fromkeys(("s3", "gs", "az"), "eagle_node.storage.obstore:open_bucket"),
+    **dict.fromkeys(BUCKET_SCHEMES, "eagle_node.storage.obstore:open_bucket"),
 }
 
 
@@ -95,23 +96,39 @@ def open_storage(url: str) -> AbstractAsyncContextManager[Storage]:
     Raises `UsageError` if the driver is unknown or cannot be loaded, or if the URL is invalid.
     Plug-ins cannot override built-in drivers.
     """
-    scheme, separator, _ = url.partition("://")
-    if not separator:
-        raise UsageError(f"--blob-store {url!r} is not a URL; write file:///var/lib/blobs")
-    if scheme in _BUILT_IN:
-        entry = EntryPoint(scheme, _BUILT_IN[scheme], GROUP)
-    elif scheme in (plugins := entry_points(group=GROUP)).names:
-        entry = plugins[scheme]
-    else:
-        schemes = sorted({*_BUILT_IN, *plugins.names})
-        known = ", ".join(f"{each}://" for each in schemes)
-        near = difflib.get_close_matches(scheme, schemes, n=1)
-        hint = f"; did you mean {near[0]}://?" if near else ""
-        raise UsageError(f"--blob-store: there is no driver for {scheme}:// (known: {known}){hint}")
+    entry = _find_driver(url)
     try:
         driver: OpenStorage = entry.load()
     except (ImportError, AttributeError) as error:
         raise UsageError(
-            f"the storage driver for {scheme}:// ({entry.value}) cannot be loaded: {error}"
+            f"the storage driver for {entry.name}:// ({entry.value}) cannot be loaded: {error}"
         ) from error
     return driver(url)
+
+
+def check_url(url: str) -> None:
+    """Raise `UsageError` if ``url`` has no driver, or is malformed for a built-in one.
+
+    It opens no store, so a plug-in checks its URL only in `open_storage`.
+    """
+    scheme = _find_driver(url).name
+    if scheme == "file":
+        parse_directory(url)
+    elif scheme in BUCKET_SCHEMES:
+        parse_bucket_options(url)
+
+
+def _find_driver(url: str) -> EntryPoint:
+    scheme, separator, _ = url.partition("://")
+    if not separator:
+        raise UsageError(f"--blob-store {url!r} is not a URL; write file:///var/lib/blobs")
+    if scheme in _BUILT_IN:
+        return EntryPoint(scheme, _BUILT_IN[scheme], GROUP)
+    plugins = entry_points(group=GROUP)
+    if scheme in plugins.names:
+        return plugins[scheme]
+    schemes = sorted({*_BUILT_IN, *plugins.names})
+    known = ", ".join(f"{each}://" for each in schemes)
+    near = difflib.get_close_matches(scheme, schemes, n=1)
+    hint = f"; did you mean {near[0]}://?" if near else ""
+    raise UsageError(f"--blob-store: there is no driver for {scheme}:// (known: {known}){hint}")

@@ -11,7 +11,6 @@ request has to last longer than its deadline. This module is imported only when 
 from __future__ import annotations
 
 import asyncio
-import difflib
 import logging
 import os
 import re
@@ -22,7 +21,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
-from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
+from urllib.parse import urlsplit
 
 import obstore
 from obstore.exceptions import BaseError
@@ -33,6 +32,7 @@ from eagle_node.common.errors import NoSpace, StartError, Unavailable, UsageErro
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.threads import start_thread
 from eagle_node.storage.interface import BlobNotFound, ObjectInfo, check_name
+from eagle_node.storage.urls import parse_bucket_options, parse_directory
 
 log = logging.getLogger(__name__)
 _FULL = re.compile(r"\(os error (?:28|122)\)")
@@ -269,10 +269,7 @@ async def open_file(url: str) -> AsyncIterator[ObstoreStorage]:
     Temporary files of killed uploads are removed. Raises `UsageError` for an invalid URL, and
     `StartError` if the directory cannot be used.
     """
-    parts = urlsplit(url)
-    directory = Path(unquote(parts.path))
-    if parts.netloc not in ("", "localhost") or parts.query or not directory.name:
-        raise UsageError(f"--blob-store {url!r} names no directory; write file:///var/lib/blobs")
+    directory = parse_directory(url)
     try:
         async with clock.timeout(_STALL_S):  # a network file system may hang
             await start_thread(partial(directory.mkdir, parents=True, exist_ok=True))
@@ -314,10 +311,6 @@ async def open_memory(_: str) -> AsyncIterator[ObstoreStorage]:
     yield ObstoreStorage(MemoryStore())
 
 
-_OPTIONS = {"endpoint", "allow_http", "skip_signature"}
-_S3_OPTIONS = _OPTIONS | {"region", "virtual_hosted_style_request"}
-
-
 @asynccontextmanager
 async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
     """``s3://BUCKET/PREFIX``, ``gs://BUCKET/PREFIX`` or ``az://ACCOUNT/CONTAINER/PREFIX``.
@@ -328,7 +321,7 @@ async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
     """
     parts = urlsplit(url)
     location = parts.netloc + parts.path
-    settings = _options(parts)
+    settings = parse_bucket_options(url)
     client: Any = {
         "allow_http": settings.pop("allow_http", "false"),
         "connect_timeout": timedelta(seconds=3),
@@ -338,10 +331,6 @@ async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
     if parts.scheme == "az":
         # Whatever its documentation says, the library takes the first part for the container.
         settings["account_name"], _, location = location.partition("/")
-        if not location:
-            raise UsageError(
-                f"--blob-store {url!r} names no container; write az://ACCOUNT/CONTAINER"
-            )
     if parts.scheme == "gs" and "endpoint" in settings:
         settings["base_url"] = settings.pop("endpoint")
     if parts.scheme == "gs" and settings.get("skip_signature", "false") != "false":
@@ -353,28 +342,3 @@ async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
     except (BaseError, ValueError) as error:
         raise UsageError(f"--blob-store cannot be opened: {first_line(error)}") from error
     yield ObstoreStorage(store)
-
-
-def _options(url: SplitResult) -> dict[str, Any]:
-    """The options in the query, by the library's names; `UsageError` for a URL that is wrong."""
-    if "@" in url.netloc:
-        raise UsageError(
-            f"--blob-store {url.scheme}://…@…: credentials come from the environment, not the URL"
-        )
-    if not url.netloc:
-        raise UsageError(f"--blob-store names no bucket; write {url.scheme}://BUCKET/PREFIX")
-    options = dict(parse_qsl(url.query, keep_blank_values=True))
-    known = _S3_OPTIONS if url.scheme == "s3" else _OPTIONS
-    if unknown := options.keys() - known:
-        name = next(iter(unknown))
-        near = difflib.get_close_matches(name, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"known: {', '.join(sorted(known))}"
-        raise UsageError(f"--blob-store {url.scheme}://…: unknown option {name!r}; {hint}")
-    endpoint = options.get("endpoint", "https://default")
-    if not re.match("https?://[^/]", endpoint):
-        raise UsageError(f"--blob-store …: endpoint {endpoint!r} is not an http:// or https:// URL")
-    if endpoint.startswith("http://") and options.get("allow_http", "false") == "false":
-        raise UsageError(
-            f"--blob-store …: endpoint {endpoint!r} is not encrypted; add allow_http=true"
-        )
-    return options

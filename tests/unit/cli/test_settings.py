@@ -118,6 +118,9 @@ def test_a_password_is_neither_shown_nor_open_to_other_users(cli: Cli, file: Pat
         ("set registry r.example ca-fil=x", "did you mean ca-file?"),
         ("set registry r.example ca-file=/missing.pem", "/missing.pem, which does not exist"),
         ("set containerd-dedupe true", "needs containerd's content store"),
+        ("set blob-store flie:///blobs", "did you mean file://?"),
+        ("set blob-store file://var/blobs", "names no directory"),
+        ("set blob-store s3://bucket?endpoint=http://minio:9000", "add allow_http=true"),
         ("set --cluster cache-size 5GB", "need a cluster key"),
         ("check --config missing.toml", "there is no configuration file"),
     ],
@@ -125,6 +128,13 @@ def test_a_password_is_neither_shown_nor_open_to_other_users(cli: Cli, file: Pat
 def test_a_wrong_change_writes_nothing(cli: Cli, file: Path, line: str, expected: str) -> None:
     assert expected in cli.error(f"config {line}")
     assert not (file.parent / "conf.d").exists()
+
+
+def test_a_blob_store_is_checked_but_not_created(cli: Cli, tmp_path: Path) -> None:
+    """The directory would belong to root, not to the service."""
+    cli(f"config set blob-store file://{tmp_path}/blobs")
+    assert "is valid" in cli("config check")
+    assert not (tmp_path / "blobs").exists()
 
 
 def test_check_names_the_line(cli: Cli, file: Path) -> None:
