@@ -27,7 +27,7 @@ from eagle_node.cli.settings import INIT_FILE, SET_FILE, ConfigFiles, write_erro
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.files import exists, is_directory
 from eagle_node.config.config import Config
-from eagle_node.config.load import SERVICE_FILE
+from eagle_node.config.load import SERVICE_FILE, deciding_layers
 from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
 
 _STOP_S = 60.0
@@ -46,11 +46,12 @@ def leave(arguments: argparse.Namespace) -> Exit:
     _end_membership(files, config)
     if not files.has_changes:  # else there is no configuration
         files.plan(INIT_FILE, dict.fromkeys((*_OTHER_NODES, "cluster", "cluster-key-file")))
-        files.plan(SET_FILE, dict.fromkeys(_OTHER_NODES))
+        files.plan(SET_FILE, dict.fromkeys((*_OTHER_NODES, "vip")))
         is_set = {name for layer in files.layers() for name in layer.values}
         files.plan(INIT_FILE, {name: () for name in _OTHER_NODES if name in is_set})
         with files.locked():
             files.write()
+    _print_vip_note(files, config)
     print("this host has left its cluster, and keeps its cache; init or join starts it again")
     return Exit.OK
 
@@ -87,6 +88,21 @@ def uninstall(arguments: argparse.Namespace) -> Exit:
         files.drop_in(INIT_FILE).parent.rmdir()
     print("all is taken back; the program itself goes with its package")
     return Exit.OK
+
+
+def _print_vip_note(files: ConfigFiles, before: Config) -> None:
+    """A node that keeps ``vip`` takes the address from its former cluster at the next failover."""
+    if before.vip is None:
+        return
+    if deciding := deciding_layers(files.layers(), "vip"):
+        print(
+            f"note: {deciding[-1].place_of('vip')} still names the cluster's virtual IP; remove "
+            "it, or this host may take the address when its node starts outside of that cluster"
+        )
+    else:
+        print(
+            f"note: vip is no longer set; to set it again: eagle-node config set vip {before.vip}"
+        )
 
 
 def _require_root(files: ConfigFiles) -> None:

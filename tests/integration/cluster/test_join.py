@@ -483,6 +483,19 @@ async def test_a_host_that_has_left_names_no_former_member(hosts: Hosts) -> None
     assert "north" in shown
 
 
+async def test_a_host_that_has_left_gives_up_the_virtual_ip(hosts: Hosts) -> None:
+    """Its next cluster would compete for the address. The operator's own file is only named."""
+    vip = "192.0.2.100/24@eth9"
+    await hosts.run("a", "init")
+    await hosts.run("a", "config", "set", "vip", vip)
+    assert f"config set vip {vip}" in await hosts.run("a", "leave")
+    assert vip not in await hosts.run("a", "config", "show")
+    await hosts.run("a", "init")
+    own = hosts.config("a").parent / "conf.d" / "50-own.toml"
+    own.write_text(f'vip = "{vip}"')
+    assert f"{own}:1 still names the cluster's virtual IP" in await hosts.run("a", "leave")
+
+
 async def test_only_the_last_host_leaves_with_the_only_replica(hosts: Hosts) -> None:
     nodes = dict(zip("ab", await hosts.cluster("a", "b"), strict=True))
     name = "hf://acme/rare"
