@@ -86,8 +86,8 @@ class BlobFile:
         self.has_used_peers = False
         """Whether any of its pieces may have been checked only against another node's hashes."""
         self._is_resumed = not is_verified and bool(hashes.known)
-        self.may_have_earlier_pieces = self._is_resumed
-        """Whether a range or an earlier download may have left pieces that no digest has proved."""
+        self.may_differ_from_origin = self._is_resumed
+        """Whether unproved pieces may stem from a range, an earlier download or a blob store."""
         self.has_other_writer = False
         """Whether unverified bytes may overwrite pieces that are here. None is fresh then."""
         self.changed = Signal()

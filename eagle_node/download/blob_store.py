@@ -63,6 +63,8 @@ class BlobStore:
         """Why the last upload has failed; empty if it has succeeded."""
         self._failed: set[Digest] = set()
         """Cached blobs whose upload has failed. Each gets one retry: a store may never take it."""
+        self._wrong: set[Digest] = set()
+        """Blobs whose wrong bytes are still in the store. Lookups skip them."""
         cache.space.on_drop.append(self._failed.discard)
 
     async def aclose(self) -> None:
@@ -70,7 +72,7 @@ class BlobStore:
         await self._tasks.cancel()
 
     def problems(self) -> Iterator[Finding]:
-        """A warning from a late answer or a failed upload, until the next one succeeds."""
+        """Warnings of a late answer, a failed upload and wrong bytes, for as long as they last."""
         if self._is_silent:
             text = "the blob store has not answered in time"
             remedy = "check --blob-store and this host's route to it; blobs come from the registry"
@@ -81,6 +83,10 @@ class BlobStore:
                 "blobs that it lacks come from the registry"
             )
             yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
+        if self._wrong:
+            text = f"the blob store holds wrong bytes in {object_name(min(self._wrong))}"
+            remedy = "let the node delete objects there, or delete it and restart the node"
+            yield warning("blob-store", text, f"{remedy}; that blob comes from the registry")
 
     async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
         """Look for a blob that came from one of ``origins``, whose permission opens it.
@@ -107,7 +113,7 @@ class BlobStore:
             log.warning("the blob store cannot be asked for %s: %s", digest, error)
             return None
         self._is_silent = False
-        return info.size if is_permitted else None
+        return info.size if is_permitted and digest not in self._wrong else None
 
     def source(self, digest: Digest, size: int, *, is_last_resort: bool) -> ByteSource:
         """A blob that a lookup found. Unless it ``is_last_resort``, it raises `StoreIsLate`."""
@@ -140,6 +146,7 @@ class BlobStore:
     def delete_if_wrong(self, digest: Digest, finished: asyncio.Future[None]) -> None:
         """Delete a blob whose download from the store has ended with a wrong digest."""
         if not finished.cancelled() and isinstance(finished.exception(), DigestMismatch):
+            self._wrong.add(digest)
             self._tasks.spawn(self._delete(digest), name="blob-store-delete")
 
     async def _delete(self, digest: Digest) -> None:
@@ -148,6 +155,8 @@ class BlobStore:
             await self._storage.delete(object_name(digest))
         except EagleError as error:
             log.warning("cannot delete %s from the blob store: %s", digest, error)
+        else:
+            self._wrong.discard(digest)
 
     async def _came_from(self, digest: Digest, origins: Sequence[Origin]) -> bool:
         if self._cache.origins.came_from(digest, origins):
@@ -190,10 +199,11 @@ class BlobStore:
                 for origin in self._cache.origins.of(digest):
                     if not await self._has(marker := origin_name(digest, origin), 0):
                         await self._storage.upload(marker, _nothing(), size=0)
-                if not await self._has(name, file.size):
+                if digest in self._wrong or not await self._has(name, file.size):
                     chunks = _chunks(file, self._upload_limit)
                     await self._storage.upload(name, chunks, size=file.size)
                     self._upload_error = ""
+                    self._wrong.discard(digest)
             except (EagleError, OSError) as error:
                 log.warning("cannot keep %s in the blob store: %s", digest, error)
                 if self._cache.is_whole(digest):  # else the fault is that of the cache

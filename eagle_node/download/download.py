@@ -169,7 +169,7 @@ class Download:
                 if self.finished.done():
                     raise Unavailable(f"the download of {self.digest} has ended")
                 self.authorized_at = monotonic() - age_s
-                file.may_have_earlier_pieces = not self._is_whole
+                file.may_differ_from_origin = not self._is_whole
                 file.window.want_all(self._is_whole)
                 self.use(file)
             finally:

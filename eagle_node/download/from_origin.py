@@ -482,6 +482,8 @@ class OriginSource:
         download.finished.add_done_callback(partial(store.delete_if_wrong, download.digest))
         source = store.source(download.digest, size, is_last_resort=is_last_resort)
         try:
+            file = await download.open(size, permission.age_s)
+            file.may_differ_from_origin = True
             await self._fetch_from("", download, source).run(permission.age_s)
         except (BlobNotFound, StoreIsLate, Unavailable) as error:
             then = "" if is_last_resort else "; falling back to the registry"

@@ -316,26 +316,26 @@ class OpenBlob:
         """
         file = self.file
         blames_peers = self._blames_peers(error, has_served=has_served)
-        blames_earlier = self._blames_earlier_pieces(error, has_served=has_served)
-        may_help = blames_peers or blames_earlier or isinstance(error, DiskFailure)
+        blames_copy = self._blames_copy(error, has_served=has_served)
+        may_help = blames_peers or blames_copy or isinstance(error, DiskFailure)
         if not may_help or self._reopened >= _MAX_REOPENED:
             raise error
         self._reopened += 1
         if blames_peers:
             log.warning("%s: %s; falling back to the registry", file.digest, error)
             self.request = replace(self.request, may_use_peers=False)
-        elif blames_earlier:
-            log.warning("%s: %s; fetching it again without earlier pieces", file.digest, error)
+        elif blames_copy:
+            log.warning("%s: %s; fetching all of it again", file.digest, error)
         self._cache.discard(file, error)
         self._handle = await self._manager.open_file(self.request, file.size)
         if self.file.size != file.size:
             raise Unavailable(f"the size of {file.digest} has changed")
 
-    def _blames_earlier_pieces(self, error: EagleError, *, has_served: bool) -> bool:
-        """Whether a download into an empty file may succeed after ``error``."""
+    def _blames_copy(self, error: EagleError, *, has_served: bool) -> bool:
+        """Whether a download from the origin into an empty file may succeed after ``error``."""
         if has_served or not self.request.is_whole:
             return False
-        return isinstance(error, DigestMismatch) and self.file.may_have_earlier_pieces
+        return isinstance(error, DigestMismatch) and self.file.may_differ_from_origin
 
     def _blames_peers(self, error: EagleError, *, has_served: bool) -> bool:
         """Whether a download from the origin alone may succeed after ``error``."""

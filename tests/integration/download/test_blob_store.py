@@ -35,6 +35,7 @@ class Store(ObstoreStorage):
         self.memory = MemoryStore()
         super().__init__(self.memory)
         self.down = False
+        self.refuses: tuple[str, ...] = ()
         self.answers = asyncio.Event()
         self.answers.set()
         self.sends = asyncio.Event()
@@ -64,11 +65,15 @@ class Store(ObstoreStorage):
 
     async def upload(self, name: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
         self.uploads += 1
+        if "upload" in self.refuses:
+            raise Unavailable("access denied")
         await super().upload(name, chunks, size=size)
         if name == OBJECT:
             self.upload_done.set()
 
     async def delete(self, name: str) -> None:
+        if "delete" in self.refuses:
+            raise Unavailable("access denied")
         await super().delete(name)
         self.deleted.set()
 
@@ -131,6 +136,29 @@ async def test_a_corrupt_stored_blob_is_deleted_fetched_and_uploaded(
     await store.deleted.wait()
     assert await node.read(BLOB) == await store.uploaded() == DATA
     assert node.origins.sources[BLOB].opened == [(0, None)]
+
+
+@pytest.mark.parametrize("refuses", [(), ("delete",)])
+async def test_a_corrupt_stored_blob_fails_no_preheat_and_is_replaced(
+    node: LocalNode, store: Store, refuses: tuple[str, ...]
+) -> None:
+    await store.put(bytes(len(DATA)))
+    store.refuses = refuses
+    await node.manager.fetch(BLOB, RIGHT)
+    assert await store.uploaded() == DATA
+    await until(lambda: not list(node.blob_store.problems()))
+
+
+async def test_a_corrupt_blob_in_a_read_only_store_fails_one_pull_and_is_reported(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put(bytes(len(DATA)))
+    store.refuses = ("delete", "upload")
+    with pytest.raises(DigestMismatch):
+        await node.read(BLOB)
+    await node.until_idle()
+    assert await node.read(BLOB) == DATA
+    assert any(f"wrong bytes in {OBJECT}" in each.text for each in node.blob_store.problems())
 
 
 async def test_a_store_that_is_down_costs_nothing_but_a_warning(
