@@ -17,7 +17,8 @@ from pathlib import Path
 from eagle_node.app.identity import LATE_LISTENERS, ON_PEER_PORT, check_late_address
 from eagle_node.cli.node_api import RunningNode
 from eagle_node.cli.service import has_service, is_closed_to_service
-from eagle_node.common.errors import EagleError, Finding, error, ok, warning
+from eagle_node.cluster.virtual_ip import check_named_interface
+from eagle_node.common.errors import EagleError, Finding, UsageError, error, ok, warning
 from eagle_node.common.local_sockets import tcp_listeners
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
@@ -47,6 +48,7 @@ def check_host(config: Config, running: RunningNode | None) -> list[Finding]:
     return [
         *(_check_running_ports(config, running) if running else _check_free_ports(config)),
         *_check_advertised(config.advertise),
+        *_check_vip(config),
         *_check_data_dir(config),
         *(() if running else _check_content_store(config)),
         _check_file_limit(running.pid if running else None),
@@ -175,6 +177,13 @@ def _check_advertised(address: str) -> Iterator[Finding]:
     elif address:
         text = f"{address} (--advertise) is not an address of this host"
         yield warning("advertise", text, "correct it, unless NAT forwards it to this host")
+
+
+def _check_vip(config: Config) -> Iterator[Finding]:
+    try:
+        check_named_interface(config.vip)
+    except UsageError as failure:
+        yield error("virtual IP", str(failure), "correct the interface, or create it")
 
 
 def _check_data_dir(config: Config) -> Iterator[Finding]:

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from eagle_node.cluster import arp
 from eagle_node.cluster.lease_store import VIP, HeldLease, LeaseStore, uptime
-from eagle_node.common.errors import Finding, StartError, Unavailable, warning
+from eagle_node.common.errors import Finding, StartError, Unavailable, UsageError, warning
 from eagle_node.common.net import is_link_down
 from eagle_node.common.tasks import TaskSet, run_to_end
 from eagle_node.config.values import VipAddress
@@ -105,6 +105,17 @@ def choose_interface(vip: VipAddress, interfaces: Sequence[Interface]) -> Interf
         f"--vip {vip}: no interface of this host is in its network; name one of {known} with "
         f"{vip}@INTERFACE"
     )
+
+
+def check_named_interface(vip: VipAddress | None) -> None:
+    """Raise `UsageError` if ``vip`` names an interface that this host lacks. It needs no root."""
+    if vip is None or vip.interface is None:
+        return
+    names = sorted(name for _, name in socket.if_nameindex())
+    if vip.interface not in names:
+        raise UsageError(
+            f"--vip {vip}: this host has no interface {vip.interface}; it has {', '.join(names)}"
+        )
 
 
 class VirtualIp:

@@ -485,7 +485,7 @@ async def test_a_host_that_has_left_names_no_former_member(hosts: Hosts) -> None
 
 async def test_a_host_that_has_left_gives_up_the_virtual_ip(hosts: Hosts) -> None:
     """Its next cluster would compete for the address. The operator's own file is only named."""
-    vip = "192.0.2.100/24@eth9"
+    vip = "192.0.2.100/24"
     await hosts.run("a", "init")
     await hosts.run("a", "config", "set", "vip", vip)
     assert f"config set vip {vip}" in await hosts.run("a", "leave")
