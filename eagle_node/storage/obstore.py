@@ -190,7 +190,7 @@ class ObstoreStorage:
         except BlobNotFound as error:
             if error is source.error:
                 raise
-            message = f"the bucket or directory for {name} does not exist: {error}"
+            message = "the bucket or directory that --blob-store names does not exist"
             raise Unavailable(message) from error
         finally:
             source.stop()
@@ -319,9 +319,9 @@ async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
     own identity. An option that is not in the URL is not passed on, since it would replace the
     environment's. Raises `UsageError` for an invalid URL or option.
     """
+    settings = parse_bucket_options(url)
     parts = urlsplit(url)
     location = parts.netloc + parts.path
-    settings = parse_bucket_options(url)
     client: Any = {
         "allow_http": settings.pop("allow_http", "false"),
         "connect_timeout": timedelta(seconds=3),

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from eagle_node.common.errors import UsageError
+from eagle_node.config.values import did_you_mean
 
 BUCKET_SCHEMES = ("s3", "gs", "az")
 _OPTIONS = {"endpoint", "allow_http", "skip_signature"}
@@ -17,7 +17,7 @@ _S3_OPTIONS = _OPTIONS | {"region", "virtual_hosted_style_request"}
 
 def parse_directory(url: str) -> Path:
     """The directory of ``file:///DIRECTORY``. Raises `UsageError` for an invalid URL."""
-    parts = urlsplit(url)
+    parts = _split(url)
     directory = Path(unquote(parts.path))
     if parts.netloc not in ("", "localhost") or parts.query or not directory.name:
         raise UsageError(f"--blob-store {url!r} names no directory; write file:///var/lib/blobs")
@@ -26,7 +26,7 @@ def parse_directory(url: str) -> Path:
 
 def parse_bucket_options(url: str) -> dict[str, Any]:
     """The options in the query, by obstore's names. Raises `UsageError` for an invalid URL."""
-    parts = urlsplit(url)
+    parts = _split(url)
     if "@" in parts.netloc:
         raise UsageError(
             f"--blob-store {parts.scheme}://…@…: credentials come from the environment, not the URL"
@@ -39,9 +39,8 @@ def parse_bucket_options(url: str) -> dict[str, Any]:
     known = _S3_OPTIONS if parts.scheme == "s3" else _OPTIONS
     if unknown := options.keys() - known:
         name = next(iter(unknown))
-        near = difflib.get_close_matches(name, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"known: {', '.join(sorted(known))}"
-        raise UsageError(f"--blob-store {parts.scheme}://…: unknown option {name!r}; {hint}")
+        hint = did_you_mean(name, known) or f"; known: {', '.join(sorted(known))}"
+        raise UsageError(f"--blob-store {parts.scheme}://…: unknown option {name!r}{hint}")
     endpoint = options.get("endpoint", "https://default")
     if not re.match("https?://[^/]", endpoint):
         raise UsageError(f"--blob-store …: endpoint {endpoint!r} is not an http:// or https:// URL")
@@ -50,3 +49,13 @@ def parse_bucket_options(url: str) -> dict[str, Any]:
             f"--blob-store …: endpoint {endpoint!r} is not encrypted; add allow_http=true"
         )
     return options
+
+
+def _split(url: str) -> SplitResult:
+    """The error does not repeat the URL, which may hold a password."""
+    try:
+        return urlsplit(url)
+    except ValueError:
+        raise UsageError(
+            "--blob-store is not a URL; write file:///var/lib/blobs or s3://BUCKET/PREFIX"
+        ) from None

@@ -43,6 +43,8 @@ def plugins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("file://blobs", r"names no directory; write file:///"),
         ("file:///", r"names no directory"),
         ("file:///blobs?mode=1", r"names no directory"),
+        ("file://[disk/blobs", r"not a URL; write file:///"),
+        ("s3://key:[secret@bucket", r"not a URL; write file:///"),
         ("s3://", r"names no bucket; write s3://BUCKET/PREFIX"),
         ("s3://key:secret@bucket", r"credentials come from the environment"),
         ("s3://bucket?regoin=eu", r"unknown option 'regoin'; did you mean region\?"),
