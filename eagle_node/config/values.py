@@ -285,7 +285,7 @@ def count(*, minimum: int) -> ValueType:
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """``; did you mean …?`` with the nearest of ``known``, empty when none is near."""
-    nearest = difflib.get_close_matches(word, sorted(known), n=1, cutoff=0.5)
+    nearest = difflib.get_close_matches(word, sorted(known), n=1)
     return f"; did you mean {nearest[0]}?" if nearest else ""
 
 

@@ -238,3 +238,7 @@ def test_a_password_that_is_not_encoded_is_refused_and_not_shown(rest: str) -> N
     with pytest.raises(ValueError, match="percent-encode the password") as caught:
         values.TRACKER_STORE.parse(f"postgresql://{rest}")
     assert "cret" not in str(caught.value)
+
+
+def test_a_word_that_only_shares_some_letters_gets_no_suggestion() -> None:
+    assert values.did_you_mean("verbose", ["debug", "info", "warning", "error"]) == ""
