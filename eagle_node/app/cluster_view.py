@@ -95,7 +95,7 @@ class ClusterReport:
                 what = "has left"
             case MemberGone(member):
                 kind = "member-dead"
-                what = "does not answer: removed"
+                what = "does not answer, and counts as dead"
             case MemberUpdated(member, before) if member.state is not before.state:
                 kind = "member-changed"
                 what = "answers again"
