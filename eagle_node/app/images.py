@@ -90,8 +90,8 @@ class KnownImages:
     """The known images, and the image names of each blob, latest first.
 
     A manifest inherits the names of the tag or index that refers to it. A blob inherits those of
-    its manifests. A referrer is also named by its subject's `REFERRERS_TAG`. A blob that
-    ``has_pin`` stays part of some image, so that it can be unpinned.
+    its manifests. A referrer's manifest is also named ``repository@subject``, which nothing
+    inherits. A blob that ``has_pin`` stays part of some image, so that it can be unpinned.
     """
 
     def __init__(self, has_pin: Callable[[Digest], bool] = lambda _: False) -> None:
@@ -112,9 +112,10 @@ class KnownImages:
 
     def is_referrer(self, image: KnownImage) -> bool:
         """Whether it belongs to another image, as a signature does, and has no tag of its own."""
-        if "@" in image.name:
-            return any(map(is_attachment, self.names(image.manifests[0])))
-        return is_attachment(image.name)
+        repository, _, digest = image.name.partition("@")
+        if not digest:
+            return is_attachment(image.name)
+        return any(name.startswith(f"{repository}@") for name in self.names(image.manifests[0]))
 
     def record_blob(self, blob: BlobRef) -> None:
         """Record the repository from which a blob is requested."""
@@ -163,9 +164,9 @@ class KnownImages:
                 if digest in image.manifests
                 and name.startswith((f"{repository}:", f"{repository}@"))
             ] or [f"{repository}@{digest}"]
-        if named.subject is not None:
-            names = [*names, f"{repository}:{named.subject.replace(':', '-')}"]
         if digest is not None:
+            if named.subject is not None:
+                self._add_names(digest, [f"{repository}@{named.subject}"])
             self._add_names(digest, names)
             for name in images:
                 self._add_manifest(name, digest, named, is_pull)

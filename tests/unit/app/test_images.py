@@ -201,6 +201,29 @@ async def test_an_image_pulled_by_digest_is_named_by_it(node: CachedImages) -> N
     assert list(await pins(node)) == [f"{APP}@{MANIFEST}"]
 
 
+@pytest.mark.parametrize("named_by", ["tag", "index", "layer"])
+async def test_only_its_own_subject_makes_a_referrer_of_a_manifest(
+    node: CachedImages, named_by: str
+) -> None:
+    """A mirror may tag an image with its digest, and a referrer may contain any manifest."""
+    node.images.record_manifest(APP, MANIFEST, MANIFEST, manifest(BASE))
+    await store(node, BASE)
+    if named_by == "tag":
+        node.images.record_manifest(NGINX, MANIFEST.replace(":", "-"), MANIFEST, manifest(BASE))
+    else:
+        index = ManifestContent(manifests=[MANIFEST])
+        content = index if named_by == "index" else manifest(b"manifest")
+        node.images.record_manifest(APP, SECOND, SECOND, replace(content, subject=INDEX))
+    assert list(await pins(node)) == [f"{APP}@{MANIFEST}"]
+
+
+def test_the_blobs_of_a_referrer_get_no_tag_that_nobody_has_named() -> None:
+    images = KnownImages()
+    for _ in range(2):
+        images.record_manifest(APP, SECOND, SECOND, replace(manifest(BASE), subject=MANIFEST))
+    assert images.names(LAYER) == (str(APP),)
+
+
 async def test_an_unknown_image_is_refused_by_its_full_name(node: CachedImages) -> None:
     with pytest.raises(ApiError, match=r"docker.io/library/redis:7 is not in the cache"):
         await node.act("redis:7", "pin")
