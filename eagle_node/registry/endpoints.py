@@ -146,8 +146,9 @@ class Endpoints:
         if (known := self.configured.get(registry)) is not None:
             return known
         if not self.allows(registry):
-            message = f"registry {registry} is not configured on this node"
-            raise Denied(f"{message} (--registry {registry}=URL)", status=404, code="NAME_UNKNOWN")
+            why = f"registry {registry} is not configured on this node (--registry {registry}=URL)"
+            remedy = "correct the image's name, or add its registry with --registry"
+            raise Denied(why, status=404, code="NAME_UNKNOWN", remedy=remedy)
         return RegistryEndpoint(name=registry, base=URL(self._base_url(registry)))
 
     def mirrors_of(self, registry: str) -> list[RegistryEndpoint]:

@@ -20,10 +20,12 @@ from prometheus_client import Gauge
 from eagle_node.common.dial import RefusedAddress
 from eagle_node.common.errors import (
     Denied,
+    DigestMismatch,
     DiskFailure,
     EagleError,
     NoResponse,
     NoSpace,
+    Overloaded,
     Unavailable,
 )
 from eagle_node.common.expiring import ExpiringDict
@@ -252,6 +254,7 @@ class RegistryHealth:
 
 CHECK_REGISTRY = "correct the configuration, or check that this host reaches it (curl -v)"
 _WAIT_FOR_QUOTA = "wait until the quota is renewed, or pull with an account that has more"
+_REPAIR_LOGINS = "repair the file that --docker-config names"
 _REMEDIES = {
     "certificate has expired": "have the registry's owner renew its certificate",
     "certificate is not yet valid": "set this host's clock",
@@ -265,6 +268,8 @@ _REMEDIES = {
     "does not resolve": "correct the registry's name, or add it to this host's DNS",
     "cannot be looked up": "repair this host's DNS (/etc/resolv.conf)",
     "docker-credential-": "repair that credential helper, or take it out of --docker-config",
+    "cannot read credentials ": _REPAIR_LOGINS,
+    "malformed credentials file ": _REPAIR_LOGINS,
     ": the proxy ": "correct --https-proxy or --no-proxy",
     ": cannot connect": "check that the registry runs, and this host's route and firewall to it",
     ": no data for": "check that the registry runs, and this host's route and firewall to it",
@@ -302,6 +307,10 @@ def pull_remedy(error: EagleError, *, login_remedy: str) -> str:
             return "make room on the disk, or raise --cache-size"
         case DiskFailure():
             return "make room on the disk, or repair it"
+        case Overloaded():
+            return "try again when this node has fewer requests"
+        case DigestMismatch():
+            return "try again; if it stays wrong, have the origin or its proxy repaired"
         case Denied(status=429):
             return _WAIT_FOR_QUOTA
         case Denied():

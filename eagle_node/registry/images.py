@@ -141,14 +141,17 @@ def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
 
     Raises `Unavailable` for other content, and for malformed descriptors.
     """
+    remedy = "name an image, or push this one again"
     match _manifest_document(body):
         case {"layers": list(layers), "config": dict(config)}:
             for each in (config, *layers):
                 if _blob(each) is None and not _is_foreign(each):
                     shown = json.dumps(each)[:200]
-                    raise Unavailable(f"{image} names a layer that cannot be fetched: {shown}")
+                    why = f"{image} names a layer that cannot be fetched: {shown}"
+                    raise Unavailable(why, remedy=remedy)
             return _distinct([_blob(config, is_config=True), *map(_blob, layers)])
-    raise Unavailable(f"{image} is not an image: its manifest names no config and layers")
+    why = f"{image} is not an image: its manifest names no config and layers"
+    raise Unavailable(why, remedy=remedy)
 
 
 def image_config(body: bytes) -> BlobDescriptor | None:

@@ -177,6 +177,25 @@ async def test_the_remedy_for_a_wrong_entry_names_what_is_wrong(tmp_path: Path) 
     assert "platform" in platform
 
 
+async def test_the_remedy_names_the_setting_or_content_that_is_wrong(tmp_path: Path) -> None:
+    """The registry is sound, and no login is missing."""
+    logins = write(tmp_path / "config.json", "{malformed")
+    names = (IMAGE, "other.test/app:1")
+    flags = ("--only-configured-registries", *(f"--keep={name}" for name in names))
+    async with scripted_site(tmp_path, *flags, f"--docker-config={logins}") as here:
+        here.registry.add_manifest("latest", b'{"schemaVersion": 2}')
+        node = await here.node("a")
+        status = await node.until_status(lambda status: states(status) == ["failed"] * 2)
+        assert keep_remedies(status)[0] == "repair the file that --docker-config names"
+
+        write(logins, "{}")
+        await node.restart()
+        status = await node.until_status(lambda status: states(status) == ["failed"] * 2)
+    content, registry = keep_remedies(status)
+    assert content == "name an image, or push this one again"
+    assert "--registry" in registry
+
+
 async def test_the_words_of_a_denial_do_not_choose_its_remedy(tmp_path: Path) -> None:
     """That holds for an entry, and for a client's pull."""
     error = {"code": "MANIFEST_UNKNOWN", "message": "the cache has no such tag"}

@@ -13,7 +13,14 @@ from aiohttp import web
 from eagle_node.api.schema import ImagePull
 from eagle_node.cli.run import JsonLines
 from eagle_node.common.check_image import CHECK_AGENT
-from eagle_node.common.errors import Denied, DiskFailure, NoSpace, Unavailable
+from eagle_node.common.errors import (
+    Denied,
+    DigestMismatch,
+    DiskFailure,
+    NoSpace,
+    Overloaded,
+    Unavailable,
+)
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import digest_of
 from eagle_node.proxy.pulls import NODE_STOPPED, Pulls
@@ -93,6 +100,11 @@ def new_pulls() -> tuple[Pulls, list[ImagePull]]:
     [
         (NoSpace("it is full"), ["make room on the disk, or raise --cache-size"]),
         (DiskFailure("it is full"), ["make room on the disk, or repair it"]),
+        (Overloaded("no memory"), ["try again when this node has fewer requests"]),
+        (
+            DigestMismatch("other bytes"),
+            ["try again; if it stays wrong, have the origin or its proxy repaired"],
+        ),
         (ConnectionResetError(), []),
     ],
 )
