@@ -482,10 +482,25 @@ class ManifestCache:
         """
         digests = await self._last_digests(query, any_accept=True)
         self._revoke(query, digests, denial)
-        if _is_absence_needed(query, denial, is_stored=bool(digests)):
+        if await self._is_absence_needed(query, denial, is_stored=bool(digests)):
             for digest in digests:
                 self.authorizations.revoke(_confirmation(query, digest), query.credentials, denial)
             self.authorizations.put_allowed(_absence(query), query.credentials)
+
+    async def _is_absence_needed(self, query: Query, denial: Denied, *, is_stored: bool) -> bool:
+        """Whether ``denial`` says that a tag or branch does not exist, and an outage needs that.
+
+        A branch has many documents, so another one may be stored. The 404s for unknown branches
+        would displace permissions.
+        """
+        if denial.status != 404 or not _tag_of(query):
+            return False
+        if isinstance(query, DocumentQuery):
+            return query.denies_branch(denial) and (is_stored or await self._knows_branch(query))
+        return is_stored or _is_for_referrers(query)
+
+    async def _knows_branch(self, query: DocumentQuery) -> bool:
+        return bool(await self._store.tagged(query.repository, _branch_reference(query)))
 
     def _revoke(self, query: Query, digests: Sequence[Digest], denial: Denied) -> None:
         """Revoke the client's permissions for ``digests``.
@@ -528,6 +543,12 @@ class ManifestCache:
         response = TagResponse(digest, result.media_type, _accepts(query))
         for reference in references:
             await self._store.tag(query.repository, reference, response)
+        if (
+            isinstance(query, DocumentQuery)
+            and query.branch
+            and not await self._knows_branch(query)
+        ):
+            await self._store.tag(query.repository, _branch_reference(query), response)
 
     def _get_recent(self, key: bytes, query: Query) -> Manifest | None:
         if query.no_cache:
@@ -561,16 +582,9 @@ def _tag_of(query: Query) -> str:
     return "" if query.is_digest else query.reference
 
 
-def _is_absence_needed(query: Query, denial: Denied, *, is_stored: bool) -> bool:
-    """Whether ``denial`` says that a tag or branch does not exist, and an outage needs that.
-
-    A branch has many documents, so another one may be stored.
-    """
-    if denial.status != 404 or not _tag_of(query):
-        return False
-    if isinstance(query, DocumentQuery):
-        return query.denies_branch(denial)
-    return is_stored or _is_for_referrers(query)
+def _branch_reference(query: DocumentQuery) -> str:
+    """A name in the store that only says that a document of the branch has been stored."""
+    return f"branch {query.branch}"
 
 
 def _absence(query: Query) -> BlobRef:
