@@ -422,23 +422,7 @@ async def start_proxy(
         authorizations=parts.authorizations,
     )
     parts.stack.push_async_callback(prefetch.aclose)
-
-    def on_manifest(query: ManifestQuery, digest: Digest | None, named: ManifestContent) -> None:
-        parts.images.record_manifest(query.repository, query.reference, digest, named, is_pull=True)
-        for blob in named.blobs:
-            parts.registry.remember_size(blob.digest, blob.size)
-
-        def is_from_origin(blob: BlobDescriptor) -> bool:
-            return not parts.imports.has(BlobRef(query.repository, blob.digest))
-
-        blobs = filter(is_from_origin, named.blobs)
-        if largest := max(blobs, key=lambda each: each.size, default=None):
-            sample = BlobRef(query.repository, largest.digest)
-            parts.nearest_zones.expect(sample, query.credentials, largest.size)
-        layers = list(filter(is_from_origin, named.layers))
-        if parts.config.prefetch and digest is not None and layers:
-            prefetch.manifest_served(BlobRef(query.repository, digest), layers)
-
+    on_manifest = partial(_on_manifest, parts, prefetch)
     manifests = ManifestCache(parts.authorizations, parts.manifests)
     logins = Logins(parts.registry, parts.authorizations)
     pulls = Pulls(parts.metrics, reports.publish)
@@ -473,6 +457,30 @@ async def start_proxy(
     )
     parts.idle_checks.append(proxy.is_idle)
     parts.on_rebuild.append(proxy.stop_accepting)
+
+
+def _on_manifest(
+    parts: Parts,
+    prefetch: PrefetchNotifier,
+    query: ManifestQuery,
+    digest: Digest | None,
+    named: ManifestContent,
+) -> None:
+    """Record a manifest that a client got, and prepare for the requests of its blobs."""
+    parts.images.record_manifest(query.repository, query.reference, digest, named, is_pull=True)
+    for blob in named.blobs:
+        parts.registry.remember_size(blob.digest, blob.size)
+
+    def is_from_origin(blob: BlobDescriptor) -> bool:
+        return not parts.imports.has(BlobRef(query.repository, blob.digest))
+
+    blobs = filter(is_from_origin, named.blobs)
+    if largest := max(blobs, key=lambda each: each.size, default=None):
+        sample = BlobRef(query.repository, largest.digest)
+        parts.nearest_zones.expect(sample, query.credentials, largest.size)
+    layers = list(filter(is_from_origin, named.layers))
+    if parts.config.prefetch and digest is not None and layers:
+        prefetch.manifest_served(BlobRef(query.repository, digest), layers)
 
 
 async def _prefetch(
