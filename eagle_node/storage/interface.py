@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
@@ -12,6 +11,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from eagle_node.common.errors import EagleError, UsageError
+from eagle_node.config.values import did_you_mean
 from eagle_node.storage.urls import BUCKET_SCHEMES, parse_bucket_options, parse_directory
 
 _MAX_NAME_LENGTH = 512
@@ -129,6 +129,5 @@ def _find_driver(url: str) -> EntryPoint:
         return plugins[scheme]
     schemes = sorted({*_BUILT_IN, *plugins.names})
     known = ", ".join(f"{each}://" for each in schemes)
-    near = difflib.get_close_matches(scheme, schemes, n=1)
-    hint = f"; did you mean {near[0]}://?" if near else ""
+    hint = did_you_mean(scheme, schemes)
     raise UsageError(f"--blob-store: there is no driver for {scheme}:// (known: {known}){hint}")

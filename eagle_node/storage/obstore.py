@@ -323,7 +323,7 @@ async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
     parts = urlsplit(url)
     location = parts.netloc + parts.path
     client: Any = {
-        "allow_http": settings.pop("allow_http", "false"),
+        "allow_http": settings.pop("allow_http", False),
         "connect_timeout": timedelta(seconds=3),
         "timeout": timedelta(seconds=_REQUEST_S),
         "user_agent": "eagle-node",
@@ -333,7 +333,7 @@ async def open_bucket(url: str) -> AsyncIterator[ObstoreStorage]:
         settings["account_name"], _, location = location.partition("/")
     if parts.scheme == "gs" and "endpoint" in settings:
         settings["base_url"] = settings.pop("endpoint")
-    if parts.scheme == "gs" and settings.get("skip_signature", "false") != "false":
+    if parts.scheme == "gs" and settings.get("skip_signature"):
         # Without it the library asks the instance's metadata server for a token all the same.
         settings["credential_provider"] = lambda: {"token": "", "expires_at": None}
     settings["retry_config"] = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}

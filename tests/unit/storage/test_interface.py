@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
+from obstore.store import GCSStore
 
 from eagle_node.common.errors import UsageError
 from eagle_node.storage.conformance import StorageConformance, chunked
@@ -38,7 +39,7 @@ def plugins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ("url", "says"),
     [
         ("/var/lib/blobs", r"not a URL; write file:///"),
-        ("flie:///var/lib/blobs", r"known: az://, file://, gs://, .*s3://.*did you mean file://\?"),
+        ("flie:///var/lib/blobs", r"known: az://, file://, gs://, .*s3://.*did you mean file\?"),
         ("ftp://host/blobs", r"there is no driver for ftp://.*shards://"),
         ("file://blobs", r"names no directory; write file:///"),
         ("file:///", r"names no directory"),
@@ -49,7 +50,9 @@ def plugins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("s3://key:secret@bucket", r"credentials come from the environment"),
         ("s3://bucket?regoin=eu", r"unknown option 'regoin'; did you mean region\?"),
         ("s3://bucket?secret_access_key=x", r"unknown option 'secret_access_key'"),
-        ("s3://bucket?allow_http=perhaps", r'failed to parse "perhaps" as boolean'),
+        ("s3://bucket?allow_http=perhaps", r"allow_http is 'perhaps'; write true or false"),
+        ("gs://bucket?skip_signature", r"skip_signature is ''; write true or false"),
+        ("s3://bucket?endpoint=http://minio:9000&allow_http=No", r"add allow_http=true"),
         ("s3://bucket?endpoint=localhost:9000", r"is not an http:// or https:// URL"),
         ("s3://bucket?endpoint=http://127.0.0.1:9000", r"not encrypted; add allow_http=true"),
         ("gs://bucket?region=eu", r"unknown option 'region'; known: allow_http, endpoint"),
@@ -62,6 +65,18 @@ async def test_a_wrong_url_is_a_usage_error(plugins: None, url: str, says: str) 
     with pytest.raises(UsageError, match=says) as caught:
         await open_storage(url).__aenter__()
     assert "@" not in url or "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("switch", "is_anonymous"), [("true", True), ("ON", True), ("False", False), ("0", False)]
+)
+async def test_a_google_bucket_uses_its_credentials_unless_signatures_are_skipped(
+    switch: str, is_anonymous: bool
+) -> None:
+    async with open_storage(f"gs://bucket?skip_signature={switch}") as storage:
+        assert isinstance(storage, ObstoreStorage)
+        assert isinstance(storage.store, GCSStore)
+        assert (storage.store.credential_provider is not None) == is_anonymous
 
 
 @pytest.mark.parametrize(
