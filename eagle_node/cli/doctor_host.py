@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import datetime
 import errno
@@ -17,8 +18,8 @@ from pathlib import Path
 from eagle_node.app.identity import LATE_LISTENERS, ON_PEER_PORT, check_late_address
 from eagle_node.cli.node_api import RunningNode
 from eagle_node.cli.service import has_service, is_closed_to_service
-from eagle_node.cluster.virtual_ip import check_named_interface
-from eagle_node.common.errors import EagleError, Finding, UsageError, error, ok, warning
+from eagle_node.cluster.virtual_ip import find_interface
+from eagle_node.common.errors import EagleError, Finding, StartError, error, ok, warning
 from eagle_node.common.local_sockets import tcp_listeners
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
@@ -180,10 +181,12 @@ def _check_advertised(address: str) -> Iterator[Finding]:
 
 
 def _check_vip(config: Config) -> Iterator[Finding]:
+    if config.vip is None:
+        return
     try:
-        check_named_interface(config.vip)
-    except UsageError as failure:
-        yield error("virtual IP", str(failure), "correct the interface, or create it")
+        asyncio.run(find_interface(config.vip))
+    except StartError as failure:
+        yield error("virtual IP", str(failure), "correct vip; the node does not start with it")
 
 
 def _check_data_dir(config: Config) -> Iterator[Finding]:

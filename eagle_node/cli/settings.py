@@ -23,8 +23,8 @@ from eagle_node.cli import service
 from eagle_node.cli.mirror import print_moved_proxy
 from eagle_node.cli.node_api import own_client, running_node, signal_node
 from eagle_node.cli.output import print_json
-from eagle_node.cluster.virtual_ip import check_named_interface
-from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.cluster.virtual_ip import find_interface
+from eagle_node.common.errors import EagleError, StartError, Unavailable, UsageError
 from eagle_node.common.files import exists, is_directory, lock_file, write_atomically
 from eagle_node.common.text import without_secrets
 from eagle_node.config.config import OPTIONS, Config, Option
@@ -285,9 +285,18 @@ def _check(files: ConfigFiles) -> None:
     loaded = files.load()
     check_usable(loaded)
     _require_files(_needed_files(loaded))
-    check_named_interface(loaded.vip)
+    _check_vip(loaded)
     sources = [layer.source for layer in files.layers() if layer.values]
     print(f"the configuration is valid: {', '.join(sources) or 'nothing is set'}")
+
+
+def _check_vip(loaded: Config) -> None:
+    if loaded.vip is None:
+        return
+    try:
+        asyncio.run(find_interface(loaded.vip))
+    except StartError as error:
+        raise UsageError(str(error)) from error
 
 
 def _needed_files(loaded: Config) -> set[Path]:
@@ -334,7 +343,7 @@ def _plan_for_host(arguments: argparse.Namespace, read: Callable[[Path], str]) -
     if arguments.action == "set":
         _require_files(_needed_files(after) - _needed_files(before or Config()))
         if "vip" in changes:
-            check_named_interface(after.vip)
+            _check_vip(after)
     return _HostChange(files, changes, before, after)
 
 

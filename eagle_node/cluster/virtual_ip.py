@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from eagle_node.cluster import arp
 from eagle_node.cluster.lease_store import VIP, HeldLease, LeaseStore, uptime
-from eagle_node.common.errors import Finding, StartError, Unavailable, UsageError, warning
+from eagle_node.common.errors import Finding, StartError, Unavailable, warning
 from eagle_node.common.net import is_link_down
 from eagle_node.common.tasks import TaskSet, run_to_end
 from eagle_node.config.values import VipAddress
@@ -107,15 +107,29 @@ def choose_interface(vip: VipAddress, interfaces: Sequence[Interface]) -> Interf
     )
 
 
-def check_named_interface(vip: VipAddress | None) -> None:
-    """Raise `UsageError` if ``vip`` names an interface that this host lacks. It needs no root."""
-    if vip is None or vip.interface is None:
-        return
-    names = sorted(name for _, name in socket.if_nameindex())
-    if vip.interface not in names:
-        raise UsageError(
-            f"--vip {vip}: this host has no interface {vip.interface}; it has {', '.join(names)}"
+async def find_interface(vip: VipAddress) -> Interface:
+    """The interface of this host that would get ``vip``. It needs no privilege.
+
+    Raises `StartError` if none fits, or if another program has added the address.
+    """
+    from pyroute2.iproute.linux import AsyncIPRoute  # needs 13 MiB
+
+    async with AsyncIPRoute() as route:
+        addresses = [each async for each in await route.addr("dump")]
+        links = [each async for each in await route.link("dump")]
+    own = _own_addresses(addresses)
+    interfaces = [
+        Interface(link["index"], link.get("ifname"), tuple(own.get(link["index"], ())))
+        for link in links
+        if link["ifi_type"] == _ARPHRD_ETHER
+    ]
+    chosen = choose_interface(vip, interfaces)
+    if any(_ip_of(each) == str(vip.ip) and not _is_ours(each) for each in addresses):
+        raise StartError(
+            f"--vip {vip}: this host has {vip.ip} permanently; choose an address that belongs to "
+            "no host"
         )
+    return chosen
 
 
 class VirtualIp:
@@ -153,15 +167,8 @@ class VirtualIp:
         async with AsyncExitStack() as stack:
             self._route = await stack.enter_async_context(AsyncIPRoute())
             await self._check_privileges()
-            addresses = [each async for each in await self._route.addr("dump")]
-            own = _own_addresses(addresses)
-            interfaces = [
-                Interface(link["index"], link.get("ifname"), tuple(own.get(link["index"], ())))
-                async for link in await self._route.link("dump")
-                if link["ifi_type"] == _ARPHRD_ETHER
-            ]
-            self._interface = choose_interface(self._vip, interfaces)
-            await self._remove_leftovers(addresses)
+            self._interface = await find_interface(self._vip)
+            await self._remove_leftovers()
             stack.push_async_callback(self.release)
             self._stack = stack.pop_all()
         return self
@@ -381,18 +388,13 @@ class VirtualIp:
             ) from error
         arp.check_privilege(self._vip)
 
-    async def _remove_leftovers(self, addresses: Sequence[Any]) -> None:
-        """Remove the address of a killed process; `StartError` if another program added it."""
-        for each in addresses:
-            if _ip_of(each) != str(self._vip.ip):
-                continue
-            if not _is_ours(each):
-                raise StartError(
-                    f"--vip {self._vip}: this host has {self._vip.ip} permanently; choose an "
-                    "address that belongs to no host"
-                )
-            await self._remove(each["index"], each["prefixlen"])
-            log.info("removed %s, which an earlier process has left", self._vip.ip)
+    async def _remove_leftovers(self) -> None:
+        """Remove the address of a killed process."""
+        addresses = [each async for each in await self._route.addr("dump")]
+        for each in filter(_is_ours, addresses):
+            if _ip_of(each) == str(self._vip.ip):
+                await self._remove(each["index"], each["prefixlen"])
+                log.info("removed %s, which an earlier process has left", self._vip.ip)
 
     async def _remove(self, index: int, length: int) -> None:
         """Remove the address from an interface if it is there; raises `Unavailable`."""

@@ -19,7 +19,7 @@ import aiohttp
 import pytest
 
 from eagle_node.cli.rotate import record_removal
-from eagle_node.cli.settings import ConfigFiles
+from eagle_node.cli.settings import SET_FILE, ConfigFiles
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
@@ -487,7 +487,7 @@ async def test_a_host_that_has_left_gives_up_the_virtual_ip(hosts: Hosts) -> Non
     """Its next cluster would compete for the address. The operator's own file is only named."""
     vip = "192.0.2.100/24"
     await hosts.run("a", "init")
-    await hosts.run("a", "config", "set", "vip", vip)
+    write(hosts.config("a").parent / "conf.d" / SET_FILE, f'vip = "{vip}"')
     assert f"config set vip {vip}" in await hosts.run("a", "leave")
     assert vip not in await hosts.run("a", "config", "show")
     await hosts.run("a", "init")

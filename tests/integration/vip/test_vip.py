@@ -18,8 +18,10 @@ import pytest_asyncio
 
 from eagle_node.cluster import arp
 from eagle_node.cluster.virtual_ip import MAX_REMOVAL_DELAY_S
+from tests.support import write
 from tests.support.http import entered
 from tests.support.netns import Host, network
+from tests.support.node import EAGLE_NODE
 from tests.support.process import CommandFailed, Process, run, running
 from tests.support.waiting import until, until_value
 
@@ -137,6 +139,27 @@ async def test_the_lifetime_is_whole_seconds_within_the_lease(hosts: Hosts, vip:
 async def test_only_ethernet_interfaces_count(hosts: Hosts, vip: str) -> None:
     loopback = "::1/128" if ":" in vip else "127.0.0.9/8"
     assert "is in its network; name one of eth0 with" in await refusal(hosts[0], loopback)
+
+
+async def test_config_set_refuses_what_a_start_refuses(
+    hosts: Hosts, vip: str, tmp_path: Path
+) -> None:
+    """It needs no capability, and accepts the address that this host's node holds."""
+    host = hosts[0]
+    config = write(tmp_path / "config.toml", "")
+    command = ["setpriv", "--bounding-set=-net_admin,-net_raw", "--", *EAGLE_NODE, "config", "set"]
+
+    async def set_vip(value: str) -> None:
+        await run([*command, "vip", value, f"--config={config}"], namespace=host.namespace)
+
+    own = f"{host.ipv6}/64" if ":" in vip else f"{host.address}/16"
+    elsewhere = vip.replace("77", "78")
+    for value, reported in ((own, "permanently"), (elsewhere, "name one of eth0")):
+        assert reported in await refusal(host, value)
+        with pytest.raises(CommandFailed, match=reported):
+            await set_vip(value)
+    async with holder(host, vip):
+        await set_vip(vip)
 
 
 async def test_an_address_in_use_is_not_taken(hosts: Hosts, vip: str) -> None:

@@ -97,7 +97,7 @@ def test_the_ports_of_a_running_node_are_compared_with_the_configuration(tmp_pat
         ("advertise", {"advertise": "127.0.0.1"}, "ok", "is an address of this host"),
         ("advertise", {"advertise": "192.0.2.77"}, "warning", "is not an address"),
         ("advertise", {"advertise": "2001:db8::77"}, "warning", "is not an address"),
-        ("virtual IP", {"vip": VIP.parse("10.0.0.100/24@eht0")}, "error", "no interface eht0"),
+        ("virtual IP", {"vip": VIP.parse("10.0.0.100/24@eht0")}, "error", "interface eht0"),
         ("cluster key", {"in_cluster": True}, "warning", "no cluster key"),
         ("cluster key", {"cluster_key_file": Path("missing")}, "error", "cannot read missing"),
         ("cluster key", {"cluster_key_file": Path("file")}, "error", "chmod o= file"),

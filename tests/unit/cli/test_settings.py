@@ -118,10 +118,12 @@ def test_a_password_is_neither_shown_nor_open_to_other_users(cli: Cli, file: Pat
         ("set registry r.example ca-fil=x", "did you mean ca-file?"),
         ("set registry r.example ca-file=/missing.pem", "/missing.pem, which does not exist"),
         ("set containerd-dedupe true", "needs containerd's content store"),
-        ("set blob-store flie:///blobs", "did you mean file://?"),
+        ("set blob-store flie:///blobs", "did you mean file?"),
         ("set blob-store file://var/blobs", "names no directory"),
         ("set blob-store s3://bucket?endpoint=http://minio:9000", "add allow_http=true"),
-        ("set vip 10.0.0.100/24@eht0", "this host has no interface eht0; it has "),
+        ("set vip 10.0.0.100/24@eht0", "no Ethernet interface eht0; it has "),
+        ("set vip 10.0.0.100/24@lo", "no Ethernet interface lo"),
+        ("set blob-store s3://bucket?allow_http=perhaps", "write true or false"),
         ("set --cluster cache-size 5GB", "need a cluster key"),
         ("check --config missing.toml", "there is no configuration file"),
     ],
@@ -133,10 +135,8 @@ def test_a_wrong_change_writes_nothing(cli: Cli, file: Path, line: str, expected
 
 def test_check_names_a_missing_interface_of_the_virtual_ip(cli: Cli, file: Path) -> None:
     write(file, 'vip = "10.0.0.100/24@eht0"\n')
-    assert "this host has no interface eht0" in cli.error("config check")
+    assert "no Ethernet interface eht0" in cli.error("config check")
     cli("config set zone a")
-    cli("config set vip 10.0.0.100/24")
-    cli("config check")
 
 
 def test_a_blob_store_is_checked_but_not_created(cli: Cli, tmp_path: Path) -> None:
