@@ -13,9 +13,11 @@ import pytest
 from eagle_node.common.values import Digest, rendezvous
 from eagle_node.download.blob_store import object_name
 from tests.support import MIB, http, write
+from tests.support.fleet import until_converged
 from tests.support.images import MANIFEST_TYPE, push, random_image
-from tests.support.node import PATIENT, Node, eagle_node, problems
+from tests.support.node import ELECTED, PATIENT, Node, cluster_key, eagle_node, problems
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
+from tests.support.process import run
 from tests.support.pulls import (
     REPOSITORY,
     blob_url,
@@ -160,6 +162,30 @@ async def test_the_store_bypasses_no_permission_in_an_outage(tmp_path: Path, sto
             await refusal(blob_url(node, digest), status=502, headers=headers)
         url = blob_url(await here.node("fresh"), digest)
         assert "cannot connect" in await refusal(url, status=502, headers=known)
+
+
+async def test_a_corrupt_object_on_a_read_only_mount_fails_no_second_pull(
+    tmp_path: Path, store: Path
+) -> None:
+    flags = (*ELECTED, *cluster_key(tmp_path / "key"), f"--blob-store=file://{store}")
+    async with scripted_site(tmp_path, *flags) as here:
+        first, digest = await here.node("a"), here.registry.add_random(STORED)
+        await until_converged(first)
+        await pull_blob(first, digest)
+        await _until_stored(store, digest)
+        await first.terminate()
+        name = object_name(Digest(digest))
+        (store / name).write_bytes(bytes(STORED))
+        await run(["mount", "--bind", "--read-only", str(store), str(store)])
+        try:
+            node = await here.node("b")
+            await until_converged(node)
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await pull_blob(node, digest)
+            await pull_blob(node, digest)
+            assert any(name in each["text"] for each in problems(await node.status()))
+        finally:
+            await run(["umount", "--lazy", str(store)])
 
 
 async def test_the_status_names_a_store_that_fails_until_it_works(
