@@ -44,6 +44,8 @@ _LEAVE_S = 10.0
 """These two together are well below `EXCLUSIVE_S`, after which another rotation may begin."""
 _EXCLUDED = "it is excluded"
 _WAIT = "Run this again in a minute."
+_FORGOTTEN = "A cached image that keep does not name survives an outage only after its next pull."
+"""The removal of any key has this effect, also that of a new key that was never used."""
 
 
 class _Locked(Unavailable):
@@ -168,6 +170,7 @@ class _Rotation:
         self._stragglers: list[Straggler] = []
         self._kept = _Kept()
         self._is_locked = False
+        self._has_begun = False
         self._is_in_use = False
         self.is_finished = False
 
@@ -183,6 +186,9 @@ class _Rotation:
             nodes = await self._list_nodes(session)
             self._check_excluded(nodes)
             self._admit(nodes)
+            if not (self._is_forced or await self._probe(session)):
+                return
+            self._has_begun = True
             if not await self._spread(session):
                 await self._take(session, Step.CANCEL)
                 return
@@ -195,6 +201,13 @@ class _Rotation:
                 self.is_finished = await self._take(session, Step.FINISH)
         if self.is_finished:
             self._kept = await _kept_from_members(self._config)
+
+    async def _probe(self, session: ClientSession) -> bool:
+        """Whether all nodes answer. To cancel a rotation that has not begun changes nothing.
+
+        A later cancellation removes a key, and nodes then forget what they need in an outage.
+        """
+        return await self._take(session, Step.CANCEL)
 
     async def _spread(self, session: ClientSession) -> bool:
         """Have all nodes accept the new key. Returns whether the next step may begin.
@@ -308,9 +321,13 @@ class _Rotation:
                 print("A node that was left behind needs: eagle-node join --force ADDRESS TOKEN")
             for node in self._removed:
                 print(f"{_described(node)} is removed; there, run: eagle-node uninstall")
+            print(_FORGOTTEN)
             _print_kept(self._kept)
         elif self._is_in_use:
             print(f"key {key_id} is in use on {count}, but the old one is still accepted. {again}")
+        elif self._has_begun and self._nodes:
+            print(f"key {key_id} is still in use. {again}")
+            print(_FORGOTTEN)
         else:
             print(f"Nothing has changed: key {key_id} is still in use. {again}")
 

@@ -9,7 +9,7 @@ finish  has only the new                all nodes use the new key
 ======  ==============================  ===============================================
 
 The command begins a step when all nodes have taken the one before. So it may be interrupted at any
-time. ``cancel`` takes ``accept`` back.
+time. ``cancel`` takes ``accept`` back; before ``accept`` it changes nothing.
 """
 
 from __future__ import annotations

@@ -574,6 +574,7 @@ async def test_a_rotation_names_the_nodes_that_have_not_followed(hosts: Hosts) -
     text = await hosts.refused("a", "keys", "rotate")
     assert "c (127.0.0.1) has not followed: it does not answer" in text
     assert "Nothing has changed" in text
+    assert "was removed" not in first.log()
     assert hosts.keys("b") == hosts.keys("c")
 
     result = await hosts.rotate("a", "--force", "--exclude", "b")
@@ -648,7 +649,9 @@ async def test_a_linked_key_file_stops_a_rotation_and_a_join_before_any_change(
     keys = [hosts.keys(name) for name in "abc"]
     config = await hosts.run("c", "config", "show")
 
-    assert "managed-b.key instead" in await hosts.refused("a", "keys", "rotate")
+    text = await hosts.refused("a", "keys", "rotate")
+    assert "managed-b.key instead" in text
+    assert "survives an outage only after its next pull" in text
     invitation = await hosts.invitation("a")
     assert "managed-c.key instead" in await hosts.refused("c", "join", *invitation, "--force")
     assert [hosts.keys(name) for name in "abc"] == keys
