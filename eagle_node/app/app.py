@@ -407,6 +407,7 @@ def start_keeper(parts: Parts) -> Keeper:
     )
     if parts.config.keep:
         parts.work["keeper"] = keeper.run
+        parts.key_removal.subscribe(keeper.forget)
     return keeper
 
 

@@ -86,7 +86,7 @@ class _Item(Struct):
     """That of the last attempt."""
     retry_s: float = _TICK_S
     due: float = 0.0
-    """0 until the first attempt has ended."""
+    """0 until an attempt has ended, from the start or from `Keeper.forget`."""
     work: asyncio.Task[None] | None = None
 
 
@@ -151,6 +151,14 @@ class Keeper:
         for item in self._items:
             if item.is_selected and (failure := self._failure_of(item)):
                 yield warning("keep", f"{item.name} cannot be kept: {failure.text}", failure.remedy)
+
+    def forget(self) -> None:
+        """Refresh all entries: the node has forgotten their manifests and permissions."""
+        for item in self._items:
+            if item.work is not None:
+                item.work.cancel()
+            item.files.clear()
+            item.due = 0.0
 
     async def run(self) -> None:
         """Follow the list until cancelled."""

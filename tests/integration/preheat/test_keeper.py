@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
+from tests.integration.cluster.hosts import Hosts
 from tests.integration.content import documents
 from tests.support import MIB, http, write
 from tests.support.certificates import issue
@@ -21,6 +22,7 @@ from tests.support.origin import NAME, Behaviour, scripted_origin
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, refusal
 from tests.support.registry import USER
 from tests.support.site import scripted_site, site
+from tests.support.waiting import until
 
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
 ACCEPT = {"Accept": ", ".join(MANIFESTS)}
@@ -60,6 +62,24 @@ async def test_a_kept_image_outlasts_other_pulls_also_after_a_restart(tmp_path: 
         await here.registry.process.kill()
         await node.restart()
         await node.until_status(lambda status: states(status) == ["kept"])
+
+
+async def test_a_kept_image_survives_an_outage_after_a_rotation_of_the_key(tmp_path: Path) -> None:
+    """Nodes forget its tag, manifest and permissions when the former key is removed."""
+    image = random_image(tmp_path / "kept", [MIB])
+    async with site(tmp_path, "--keep", IMAGE, image=image) as here:
+        hosts = Hosts(here)
+        nodes = await hosts.cluster("a", "b")
+        for node in nodes:
+            await node.until_status(lambda status: states(status) == ["kept"])
+        key_id = (await hosts.rotate("a"))["key"]
+        records = [node.directory / "data" / "key-ids.txt" for node in nodes]
+        await until(lambda: all(each.read_text().split() == [key_id] for each in records))
+        for node in nodes:
+            await node.until_status(lambda status: states(status) == ["kept"])
+        await here.registry.process.kill()
+        for node in nodes:
+            await pull_image(node, image)
 
 
 async def test_an_entry_follows_the_labels_and_its_login_serves_no_client(tmp_path: Path) -> None:
