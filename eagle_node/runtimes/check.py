@@ -85,6 +85,9 @@ async def check_node(url: str) -> Finding:
     try:
         await _served_tags(url)
     except NotRunning as failure:
+        if isinstance(failure.__cause__, TimeoutError):  # the kernel accepts for a stopped process
+            text = f"no node answers at {url}: {failure}, so pulls hang"
+            return error("node", text, f"restart it ({RESTARTS[None].command}), and read its log")
         text = f"no node answers at {url}: {failure}, so runtimes pull from the registries"
         remedy = (
             "start it (eagle-node run, or: systemctl start eagle-node); if it listens elsewhere: "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from pathlib import Path
-from socket import gethostname
+from socket import create_server, gethostname
 
 import pytest
 from aiohttp import web
@@ -22,6 +22,19 @@ from tests.support.clients.route import short_directory
 from tests.support.origin import NAME
 from tests.support.process import running
 from tests.unit.proxy.builders import proxying
+
+
+@pytest.mark.slow
+async def test_pulls_hang_at_a_stopped_node_and_bypass_one_that_has_ended() -> None:
+    """The kernel accepts connections for a stopped process, so runtimes do not fall back."""
+    with create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        stopped = await check.check_node(url)
+    ended = await check.check_node(url)
+    assert stopped.text.endswith("so pulls hang")
+    assert stopped.remedy.startswith("restart it")
+    assert ended.text.endswith("so runtimes pull from the registries")
+    assert ended.remedy.startswith("start it")
 
 
 async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
