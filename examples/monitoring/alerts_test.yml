@@ -17,6 +17,30 @@ tests:
               summary: a has discarded content with a wrong digest from peers
               description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the registry is the cause."
 
+  - name: the host with a damaged disk is told from the one that gets its pieces
+    interval: 1m
+    input_series:
+      - series: eagle_cache_damaged_pieces_total{instance="a"}
+        values: 0 0 1 1
+      - series: eagle_cache_damaged_pieces_total{instance="b"}
+        values: 0 0 0 0
+      - series: eagle_piece_hash_failures_total{instance="b"}
+        values: 0 0 1 1
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: EagleWrongPieces
+      - eval_time: 3m
+        alertname: EagleWrongPieces
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, source: its own disk}
+            exp_annotations:
+              summary: a has discarded wrong pieces from its own disk
+              description: &wrong_pieces "No client got them; pulls may take longer. A host with wrong pieces from its own disk is the cause, also for other nodes: check that disk (dmesg, smartctl). If there is none, a node's memory is bad, or a peer sends wrong bytes on purpose: --log-level debug names the peers."
+          - exp_labels: {severity: warning, instance: b, source: other nodes}
+            exp_annotations:
+              summary: b has discarded wrong pieces from other nodes
+              description: *wrong_pieces
+
   - name: bytes that a seeder fetches for one client are not saved
     interval: 1m
     input_series:

@@ -26,12 +26,14 @@ groups:
           summary: "{{ $labels.instance }} has discarded content with a wrong digest from {{ $labels.source }}"
           description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the registry is the cause."
       - alert: EagleWrongPieces
-        expr: increase(eagle_piece_hash_failures_total[15m]) > 0
+        expr: >-
+          label_replace(increase(eagle_cache_damaged_pieces_total[15m]) > 0, "source", "its own disk", "", "")
+          or label_replace(increase(eagle_piece_hash_failures_total[15m]) > 0, "source", "other nodes", "", "")
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has discarded pieces with a wrong hash from other nodes"
-          description: "No client got them; pulls may take longer. A node's disk or memory is bad, or a peer sends wrong bytes on purpose: --log-level debug names the peers."
+          summary: "{{ $labels.instance }} has discarded wrong pieces from {{ $labels.source }}"
+          description: "No client got them; pulls may take longer. A host with wrong pieces from its own disk is the cause, also for other nodes: check that disk (dmesg, smartctl). If there is none, a node's memory is bad, or a peer sends wrong bytes on purpose: --log-level debug names the peers."
       - alert: EagleFetchesFail
         expr: sum by (instance, cause) (rate(eagle_blob_fetch_failures_total[10m])) > 0.05
         for: 10m
