@@ -43,6 +43,7 @@ from eagle_node.security.connections import MemberConnector, add_transport
 from eagle_node.security.trust import GET_A_KEY
 
 if TYPE_CHECKING:
+    from eagle_node.cluster.cluster import Cluster
     from eagle_node.cluster.swim.messages import Member
 
 log = logging.getLogger(__name__)
@@ -219,7 +220,7 @@ async def _ask_node(
     if parts.own.cluster is None:
         why = "a node with static roles cannot ask other nodes"
         raise ApiError(f"{why}; run the command on {node[:80]!r}, or use --role auto", status=404)
-    member = _find_member(parts.own.cluster.members().values(), node)
+    member = _live_member(parts.own.cluster, node)
     name = member.meta.name or member.node_id
     host = member.address.host
     if others is None:
@@ -232,18 +233,29 @@ async def _ask_node(
     return await others.forward(route, request, base, to=name, added={_AUTHORIZED: "1"})
 
 
-def _find_member(members: Collection[Member], text: str) -> Member:
+def _live_member(cluster: Cluster, text: str) -> Member:
+    """Raises `ApiError` if there is none. It says what became of a former member."""
+    if member := _find_member(cluster.members().values(), text):
+        return member
+    if (member := _find_member(cluster.departed().values(), text)) is None:
+        raise ApiError(f"the cluster has no node {text[:80]!r}", status=404)
+    state = "has left the cluster"
+    if member in cluster.dead_members():
+        state = "is dead: it does not answer; run eagle-node doctor there"
+    name = member.meta.name or member.node_id
+    raise ApiError(f"{name} at {member.address.host} {state}", status=404)
+
+
+def _find_member(members: Collection[Member], text: str) -> Member | None:
     """Find a member by id, else by name or address, else by id prefix."""
     found = [each for each in members if each.node_id == text]
     found = found or [each for each in members if text in (each.meta.name, each.address.host)]
     if not found and len(text) >= _MIN_ID_PREFIX:
         found = [each for each in members if each.node_id.startswith(text.lower())]
-    if not found:
-        raise ApiError(f"the cluster has no node {text[:80]!r}", status=404)
     if len(found) > 1:
         ids = ", ".join(each.node_id[:8] for each in found[:5])
         raise ApiError(f"several nodes are called {text[:80]!r}: use an id: {ids}", status=409)
-    return found[0]
+    return found[0] if found else None
 
 
 def _own_authorization(parts: Parts) -> Mapping[str, str]:

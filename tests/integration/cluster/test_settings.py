@@ -113,6 +113,24 @@ async def assert_forwarding(first: Node, second: Node, third: Node) -> None:
     await until_value(served, lambda found: found == ("", [True] * 3), timeout=60)
 
 
+@pytest.mark.slow
+async def test_a_request_for_a_departed_node_says_what_became_of_it(tmp_path: Path) -> None:
+    async with fleet(tmp_path, 3, *cluster_key(tmp_path / "cluster.key"), blobs=1) as nodes:
+        await nodes.agreed()
+        first, stopped, killed = nodes.nodes.values()
+        await stopped.terminate()
+        await killed.kill()
+        await first.until_status(
+            lambda status: (
+                {each["state"] for each in status["cluster"]["members"]}
+                == {"alive", "left", "dead"}
+            )
+        )
+        assert "is dead" in await refusal(first, f"/v1/nodes/{killed.host}/v1/status", 404)
+        assert "has left" in await refusal(first, f"/v1/nodes/{stopped.host}/v1/status", 404)
+        assert "has no node" in await refusal(first, "/v1/nodes/other/v1/status", 404)
+
+
 async def test_roles_and_trackers_follow_a_new_upload_limit(tmp_path: Path) -> None:
     flags = ("--announce-interval=2", "--upload-limit=100MB", *cluster_key(tmp_path / "key"))
     async with fleet(tmp_path, 3, *flags, blobs=1) as nodes:
