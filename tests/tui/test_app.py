@@ -426,6 +426,17 @@ async def test_a_problem_is_on_every_page_with_its_remedy() -> None:
         assert "it is full" in ui.text
 
 
+async def test_the_list_of_problems_has_those_that_a_page_shows_of_other_nodes() -> None:
+    async with dashboard(node=FakeNode(members=60), size=(160, 45)) as ui:
+        for page in "13":
+            await ui.press(page, "!")
+            assert re.search(r"warning: \S+ and 4 more +registry ghcr.io does not answer", ui.text)
+            assert re.search(r"dead: \S+ +does not answer", ui.text)
+            await ui.press("escape")
+        await ui.press("5", "!")  # this page does not fetch them
+        assert "ghcr.io does not answer" not in ui.text
+
+
 async def test_a_node_without_clients_says_what_to_do() -> None:
     node = FakeNode()
     node.has_served, node.found_problems = False, [problem("error", "the disk is full")]

@@ -407,11 +407,13 @@ class Dashboard(App[None]):
         await self.action_page_at((at + pages) % len(self.tabs) + 1)
 
     def action_problems(self) -> None:
-        """Open a dialog with the node's problems and their remedies."""
-        facts = []
+        """Open a dialog with the node's problems, then those that the page has of other nodes."""
+        facts: list[tuple[str, str]] = []
         for each in self.node.problems:
             what = each.text.removeprefix(f"{each.subject}: ")
             facts.append((f"{each.level}: {each.subject}", f"{what}\n→ {each.remedy}\n"))
+        if "cluster" in self.page.DOCUMENTS:
+            facts += _problems_of_others(self.node)
         self.push_screen(Details("problems", facts or [("", "none")]))
 
     def action_explain(self) -> None:
@@ -476,6 +478,24 @@ def _browser_driver() -> type[Driver]:
                 os._exit(os.EX_OK)
 
     return PageDriver
+
+
+def _problems_of_others(node: NodeState) -> Facts:
+    """The first problem of each other node. Nodes with the same level and subject share a row."""
+    found: defaultdict[tuple[str, str], list[tuple[str, str]]] = defaultdict(list)
+    silent = {each.id: each for each in node.members.values() if each.state in ("dead", "suspect")}
+    for member in silent.values():
+        found[member.state, ""].append((member.id, "does not answer\n→ eagle-node doctor"))
+    for each in node.summaries.values():
+        if each.problem and each.id != node.id and each.id not in silent:
+            level = "error" if each.errors else "warning"
+            found[level, each.subject].append((each.id, f"{each.problem}\n→ eagle-node status"))
+    facts = []
+    for (level, _), nodes in sorted(found.items()):
+        node_id, what = nodes[0]
+        more = f" and {len(nodes) - 1:,} more" if len(nodes) > 1 else ""
+        facts.append((f"{level}: {node.name_of(node_id, 16)}{more}", f"{what}, on that host\n"))
+    return facts
 
 
 def _keys(kind: type[DOMNode]) -> Facts:
