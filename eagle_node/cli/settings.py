@@ -7,6 +7,7 @@ import asyncio
 import errno
 import os
 import signal
+import sys
 import time
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -44,6 +45,7 @@ from eagle_node.config.load import (
     read_layers,
 )
 from eagle_node.config.shared import (
+    FILE_NAME,
     SharedSettings,
     certificate_name,
     read_settings,
@@ -59,6 +61,7 @@ _HEADS = {
     INIT_FILE: "# Written by eagle-node init and eagle-node join.\n",
     SET_FILE: "# Written by eagle-node config set. You may edit it, too.\n",
 }
+_NEEDS_ROOT = "The settings of the cluster are not shown: that needs root (sudo)."
 _SHARE_S = 30.0
 """Time for the node to exchange the settings with its cluster. It covers an election."""
 _POLL_S = 0.2
@@ -232,18 +235,34 @@ def _show(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     rows = {name: _shown(OPTIONS[name], layers) for name in names}
     if not (arguments.all or arguments.key):
         rows = {name: row for name, row in rows.items() if row.sources}
+    is_partial = _are_shared_settings_closed(files.load())
     if arguments.json:
         print_json(rows)
+        if is_partial:
+            print(_NEEDS_ROOT, file=sys.stderr)
         return
     for name, row in rows.items():
         line = f"# {name} is not set" if row.value is None else f"{name} = {toml_value(row.value)}"
         source = " and ".join(row.sources) or "default"
         hidden = f"; overrides {' and '.join(row.overridden)}" if row.overridden else ""
         print(f"{line:<40}  # {source}{hidden}")
-    if others := len(names) - len(rows):
+    if is_partial:
+        print(f"# {_NEEDS_ROOT}")
+    elif others := len(names) - len(rows):
         print(f"# {others} more options are not set; --all shows their defaults.")
-    if not os.access(data_dir := files.load().data_dir, os.X_OK) and os.path.exists(data_dir):
-        print("# The settings of the cluster are not shown: that needs root.")
+
+
+def _are_shared_settings_closed(loaded: Config) -> bool:
+    """The key counts too, because the default data directory of a user is not the node's."""
+    if loaded.cluster_key_file is None:
+        return False
+    for path in (loaded.cluster_key_file, loaded.data_dir / FILE_NAME):
+        try:
+            path.open("rb").close()
+        except OSError as error:
+            if isinstance(error, PermissionError):
+                return True
+    return False
 
 
 def _shown(option: Option, layers: Sequence[Layer]) -> _Shown:

@@ -211,6 +211,25 @@ async def test_commands_send_no_secret_to_a_users_listener(tmp_path: Path) -> No
             assert "secret" not in user.log()
 
 
+@pytest.mark.parametrize("closed", ["key", "data"])
+async def test_config_show_tells_a_user_that_it_omits_the_clusters_settings(
+    public: Path, closed: str
+) -> None:
+    """Without ``data-dir``, a user's data directory is another one than root's."""
+    write(public / "key", "").chmod(0o644)
+    (public / "data").mkdir()
+    (public / closed).chmod(0o700)
+    data_dir = 'data-dir = "data"' if closed == "data" else ""
+    config = write(public / "config.toml", f'cluster-key-file = "key"\n{data_dir}')
+    show = (*EAGLE_NODE, "config", "show", f"--config={config}")
+    env = {"XDG_DATA_HOME": str(public)}
+    shown = (await run(as_user(NOBODY, *show), env=env)).stdout
+    assert "sudo" in shown
+    assert "are not set" not in shown
+    assert "sudo" in (await run(as_user(NOBODY, *show, "--json"), env=env)).stderr
+    assert "sudo" not in (await run(show)).stdout
+
+
 async def test_a_user_gets_a_summary_and_changes_nothing_on_any_node(public: Path) -> None:
     image = files_image(public / "image", [KIB])
     key = cluster_key(public / "key")
