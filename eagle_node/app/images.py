@@ -57,6 +57,10 @@ _COUNT_TTL_FACTOR = 100.0
 """
 _COUNT_TIMEOUT_S = 1.0
 """Time for tracker queries per listing. The next listing counts the remaining images."""
+_NAME_IS_LOST = (
+    "is not known to this node, but some pinned layers belong to no known image; pull or preheat "
+    "it and try again, or unpin them in eagle-node tui (4, L, p)"
+)
 _IS_REPLICA = "this node holds its layers for an import; see eagle-node images --imported"
 
 
@@ -405,7 +409,9 @@ class CachedImages(Struct, frozen=True):
         """
         name = self.full_name(name)
         if (image := next((each for each in self._present() if each.name == name), None)) is None:
-            raise ApiError(f"{name} is not in the cache of this node", status=404)
+            is_lost = action == "unpin" and self._has_pin_without_image()
+            why = _NAME_IS_LOST if is_lost else "is not in the cache of this node"
+            raise ApiError(f"{name} {why}", status=404)
         if not (own := self._own_blobs(image)):
             why = "is only in containerd's store or a --model-cache, which its own program manages"
             raise ApiError(f"{name} {why}", status=409)
@@ -431,6 +437,10 @@ class CachedImages(Struct, frozen=True):
     def _present(self) -> list[KnownImage]:
         latest_first = reversed(self.images.by_name.values())
         return [each for each in latest_first if any(blob in self.cache for blob in each.sizes)]
+
+    def _has_pin_without_image(self) -> bool:
+        pinned = set(filter(self.cache.space.has_pin, self.cache.blobs()))
+        return bool(pinned.difference(*(each.sizes for each in self.images.by_name.values())))
 
     def _row(self, image: KnownImage) -> schema.ImageStatus:
         cached = {digest: size for digest, size in image.sizes.items() if digest in self.cache}

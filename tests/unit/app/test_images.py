@@ -289,6 +289,23 @@ async def test_the_next_listing_counts_the_images_that_one_has_left(node: Cached
         assert [row.nodes for row in (await node.rows("")).images] == shown, now
 
 
+async def test_unpin_names_the_way_out_for_pins_whose_image_name_is_lost(
+    node: CachedImages,
+) -> None:
+    """The pins are in the cache's index, and the names in ``saved.sqlite``."""
+    await store(node, CONFIG, BASE)
+    node.images.record_manifest(NGINX, "1", MANIFEST, manifest(BASE))
+    await node.act("nginx:1", "pin")
+    with pytest.raises(ApiError, match=r"is not in the cache of this node$"):
+        await node.act("nginx:2", "unpin")
+    node.images.by_name.clear()
+    with pytest.raises(ApiError, match="pull or preheat it"):
+        await node.act("nginx:1", "unpin")
+    node.images.record_manifest(NGINX, "1", MANIFEST, manifest(BASE))
+    await node.act("nginx:1", "unpin")
+    assert not node.cache.space.pinned_bytes
+
+
 async def test_an_action_on_a_model_says_that_it_omits_further_files(node: CachedImages) -> None:
     model = parse_model("hf://org/model")
     files = manifest(*(b"%d" % number for number in range(MAX_FILES)), TOP).blobs
