@@ -172,13 +172,14 @@ class JobStore(TableStore):
         query = "SELECT CAST(document AS BLOB) FROM job ORDER BY id"
         return await self._parsed_rows(tuple[bytes], query, lambda text: decode(text, PreheatJob))
 
-    async def save(self, job: PreheatJob, kept: Sequence[int]) -> None:
-        """Store a job, and delete those whose ids are not ``kept``."""
+    async def save(self, changed: Sequence[PreheatJob], kept: Sequence[int]) -> None:
+        """Store jobs, and delete those whose ids are not ``kept``."""
 
         def work(connection: sqlite3.Connection) -> None:
-            row = {"id": job.id, "document": msgspec.json.encode(job).decode()}
             jobs = tables(connection).table("job")
-            jobs.insert(row, replace=True)
+            for job in changed:
+                row = {"id": job.id, "document": msgspec.json.encode(job).decode()}
+                jobs.insert(row, replace=True)
             jobs.delete_where(f"id NOT IN ({', '.join('?' * len(kept))})", kept)
 
         await self.write(work)
@@ -303,6 +304,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     _running: dict[int, asyncio.Task[None]] = {}
     _options: dict[int, _JobOptions] = {}
     """Those of the running jobs."""
+    _unsaved: set[int] = set()
+    """The jobs whose last write has failed. Each poll, each write and the exit try again."""
     _image_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PARALLEL))
     _model_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_PARALLEL))
     _tasks: TaskSet = field(default_factory=TaskSet)
@@ -316,6 +319,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     async def __aexit__(self, *_: object) -> None:
         await self._tasks.cancel()
+        await self._write()
 
     def is_idle(self) -> bool:
         """Whether no job runs. One that resumes after a restart has lost its caller's login."""
@@ -328,7 +332,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
     def job(self, number: int) -> PreheatJob:
         """The job with this id. Raises `ApiError` if there is none."""
         if number not in self._jobs:
-            raise ApiError(f"there is no preheat job {number}", status=404)
+            why = "a node forgets old jobs, and at a restart those that a full disk has refused"
+            raise ApiError(f"there is no preheat job {number}; {why}", status=404)
         return self._jobs[number]
 
     async def start(
@@ -596,6 +601,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             self._note(number, targets=targets, waiting=progress.waiting(reports))
             if progress.has_succeeded(monotonic()):
                 return
+            await self._write()
             await asyncio.sleep(_POLL_S)
 
     async def _why_not_shared(self, task: PreheatTask, credentials: Credentials) -> str:
@@ -648,11 +654,24 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         for number in excess_jobs(self._jobs.values()):
             if number not in self._running:
                 del self._jobs[number]
-        try:
-            await self.store.save(job, kept=list(self._jobs))
-        except Unavailable as error:
-            log.warning("preheat job %d: its state is not saved: %s", job.id, error)
+                self._unsaved.discard(number)
+        await self._write(job.id)
         self.on_change(job)
+
+    async def _write(self, *changed: int) -> None:
+        """Store these jobs and the unsaved ones."""
+        if not (numbers := self._unsaved.union(changed) & self._jobs.keys()):
+            return
+        try:
+            await self.store.save([self._jobs[each] for each in numbers], kept=list(self._jobs))
+        except Unavailable as error:
+            for each in numbers - self._unsaved:
+                log.warning("preheat job %d: its state is not saved: %s; trying again", each, error)
+            self._unsaved.update(numbers)
+        else:
+            for each in numbers & self._unsaved:
+                log.info("preheat job %d: its state is saved again", each)
+            self._unsaved.difference_update(numbers)
 
     def _task_id(self, job: PreheatJob, manifest: str) -> str:
         """Targets remember the outcome of an id, so other content must never have the same one.

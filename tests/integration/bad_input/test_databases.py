@@ -114,7 +114,7 @@ async def preheat_jobs(directory: Path) -> None:
     async with JobStore(directory / "preheat.sqlite") as store:
         number = len(await store.load()) + 1
         job = PreheatJob(id=number, blobs=1, size_bytes=1, targets=(), **fields)
-        await store.save(job, kept=list(range(1, number + 1)))
+        await store.save([job], kept=list(range(1, number + 1)))
 
 
 async def tracker(directory: Path) -> None:

@@ -391,6 +391,31 @@ async def test_a_node_with_a_full_disk_preheats_other_nodes(disk: Path) -> None:
         await owner.until_logged("preheat job 1: its state is not saved: the disk is full")
 
 
+@pytest.mark.parametrize("state", ["running", "cancelled"])
+async def test_a_preheat_job_from_a_full_disk_is_saved_when_there_is_room(
+    disk: Path, state: str
+) -> None:
+    """One that runs survives a crash, and one that has ended a restart."""
+    put_data_on(disk, "b")
+    image = random_image(disk.parent / "image", [8 * MIB])
+    async with site(disk.parent, "--announce-interval=5", image=image) as here:
+        target = await here.node("a", "--zone=far", "--download-limit=100KB")
+        owner = await here.node("b", *target.pins)
+        fill(disk)
+        async with ApiClient(owner.api_url) as api:
+            await api.preheat(f"{NAME}/{REPOSITORY}", nodes="zone=far")
+            await until_value(partial(api.preheat_job, 1), lambda job: job.targets)
+            await owner.until_logged("preheat job 1: its state is not saved")
+            if state == "cancelled":
+                await api.cancel_preheat(1)
+        (disk / "filler").unlink()
+        if state == "running":
+            await owner.until_logged("preheat job 1: its state is saved again", timeout=10)
+            await owner.kill()
+        await owner.restart()
+        assert [job["state"] for job in (await owner.api("/v1/preheat"))["jobs"]] == [state]
+
+
 @pytest.fixture
 async def ext4(tmp_path: Path) -> AsyncIterator[Path]:
     """A file system that can be frozen, and that turns read-only at an error."""

@@ -117,5 +117,5 @@ def test_the_history_has_fewer_jobs_if_they_have_many_targets(targets: int, kept
 async def test_the_store_drops_the_jobs_that_are_not_kept() -> None:
     async with JobStore(None) as store:
         for number, kept in ((1, [1]), (2, [1, 2]), (3, [1, 3])):
-            await store.save(replace(JOBS[0], id=number), kept)
+            await store.save([replace(JOBS[0], id=number)], kept)
         assert [job.id for job in await store.load()] == [1, 3]
