@@ -243,6 +243,8 @@ It is longer than the default ``--authorization-ttl``.
 """
 _UNKNOWN = digest_of(b"unknown")
 """It stands for the digest of an answer that this node has never had. No permission has it."""
+_REFERRERS_SUFFIXES = ("", ".sig", ".att", ".sbom")
+"""Of the OCI referrers tag schema, and of cosign's signatures, attestations and SBOMs."""
 
 
 class ManifestCache:
@@ -490,14 +492,22 @@ class ManifestCache:
     async def _is_absence_needed(self, query: Query, denial: Denied, *, is_stored: bool) -> bool:
         """Whether ``denial`` says that a tag or branch does not exist, and an outage needs that.
 
-        A branch has many documents, so another one may be stored. The 404s for unknown branches
-        would displace permissions.
+        Only names that belong to stored content count. Any client can invent others, whose 404s
+        would displace permissions. A branch has many documents, so another one may be stored.
         """
         if denial.status != 404 or not _tag_of(query):
             return False
         if isinstance(query, DocumentQuery):
             return query.denies_branch(denial) and (is_stored or await self._knows_branch(query))
-        return is_stored or _is_for_referrers(query)
+        return is_stored or await self._knows_subject(query)
+
+    async def _knows_subject(self, query: ManifestQuery) -> bool:
+        """Whether it is a usual tag for referrers of a manifest that this client may read."""
+        found = REFERRERS_TAG.fullmatch(query.reference)
+        if found is None or query.reference[found.end(1) :] not in _REFERRERS_SUFFIXES:
+            return False
+        subject = query.permission(parse_digest(f"sha256:{found[1]}"))
+        return await self.authorizations.get_stale(subject, query.credentials) is not None
 
     async def _knows_branch(self, query: DocumentQuery) -> bool:
         return bool(await self._store.tagged(query.repository, _branch_reference(query)))

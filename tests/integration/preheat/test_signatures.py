@@ -161,6 +161,7 @@ async def test_the_404_for_a_signature_ends_when_the_client_sees_or_pushes_one(
     tag = signature_tag(IMAGE)
     node = await here.node("a", "--tag-ttl=0")
     url = manifest_url(node, tag)
+    assert (await http.get(manifest_url(node, "2"))).status == 200
     here.registry.always(tag, Behaviour(status=404))
     assert (await http.get(url)).status == 404
     here.registry.always(tag, Behaviour(status=503))
@@ -170,6 +171,23 @@ async def test_the_404_for_a_signature_ends_when_the_client_sees_or_pushes_one(
     assert (await http.request(method, url)).status == 200
     here.registry.always(tag, Behaviour(status=503))
     assert (await http.get(url)).status == 502
+
+
+async def test_the_404s_for_invented_signatures_are_not_stored(here: Site[Origin]) -> None:
+    """Any client can ask for them, and they would displace the permissions for an outage."""
+    node = await here.node("a")
+    assert (await http.get(manifest_url(node, "1"))).status == 200
+    before = await node.stored_permissions()
+    real = manifest_url(node, signature_tag(INDEX))
+    for url in (
+        manifest_url(node, signature_tag(ATTACHMENT)),
+        real.replace(".sig", ".invented"),
+        real.replace(f"/{REPOSITORY}/", "/invented/"),
+    ):
+        assert (await http.get(url)).status == 404
+    assert await node.stored_permissions() == before
+    assert (await http.get(manifest_url(node, signature_tag(INDEX)))).status == 404
+    assert await node.stored_permissions() == before + 1
 
 
 async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(
