@@ -313,8 +313,12 @@ def pull_remedy(error: EagleError, *, login_remedy: str) -> str:
             return "try again; if it stays wrong, have the origin or its proxy repaired"
         case Denied(status=429):
             return _WAIT_FOR_QUOTA
-        case Denied():
+        case Denied(status=404, code="BLOB_UNKNOWN"):
+            return "push the image again: its registry lacks one of its blobs"
+        case Denied(status=401 | 403 | 404) | Denied(code="NAME_INVALID" | "TAG_INVALID"):
             return f"correct the image's name or tag, or {login_remedy}"
+        case Denied():
+            return "if the error does not say why the request is refused, ask the origin's owner"
         case _:
             return remedy_for(str(error)) or CHECK_REGISTRY
 

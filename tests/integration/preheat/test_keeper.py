@@ -178,6 +178,23 @@ async def test_the_remedy_for_a_server_error_blames_neither_name_nor_login(tmp_p
     assert ["curl -v" in each for each in remedies] == [True, True]
 
 
+@pytest.mark.parametrize(
+    ("status", "remedy"),
+    [(403, "a login"), (404, "push the image again"), (405, "owner"), (451, "owner")],
+)
+async def test_the_remedy_for_a_refused_blob_follows_the_status(
+    tmp_path: Path, status: int, remedy: str
+) -> None:
+    document = documents.image("kept")
+    async with scripted_site(tmp_path) as here:
+        here.registry.add_manifest("latest", document.body)
+        for blob in document.blobs:
+            here.registry.always(here.registry.add(blob), Behaviour(status=status))
+        node = await here.node("a", "--keep", IMAGE)
+        (found,) = keep_remedies(await node.until_status(keep_remedies))
+    assert remedy in found
+
+
 async def test_the_remedy_for_a_wrong_entry_names_what_is_wrong(tmp_path: Path) -> None:
     entries = (
         '[[keep]]\nname = "hf://org/a"\ntoken-file = "missing"\n'
