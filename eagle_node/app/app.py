@@ -227,9 +227,10 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.problem_checks.append(imports.replicas.problems)
     reports = PullReports(parts.events)
     parts.problem_checks.append(reports.not_shared)
-    if parts.runs(Role.PROXY):
-        await start_proxy(parts, prefetcher, reports, rollouts)
     keeper = start_keeper(parts)
+    reloader.on_reload.append(keeper.retry)
+    if parts.runs(Role.PROXY):
+        await start_proxy(parts, prefetcher, reports, rollouts, keeper)
     control = NodeControl(
         parts, preheater, reports, reloader, clones, network, rollouts, keeper, shared, imports
     )
@@ -412,7 +413,11 @@ def start_keeper(parts: Parts) -> Keeper:
 
 
 async def start_proxy(
-    parts: Parts, prefetcher: Prefetcher | None, reports: PullReports, rollouts: RolloutService
+    parts: Parts,
+    prefetcher: Prefetcher | None,
+    reports: PullReports,
+    rollouts: RolloutService,
+    keeper: Keeper,
 ) -> None:
     """Answer container runtimes."""
     prefetch = PrefetchNotifier(
@@ -429,6 +434,7 @@ async def start_proxy(
     pulls = Pulls(parts.metrics, reports.publish)
     pulls.on_begin.append(rollouts.follow_pull)
     pulls.on_available.append(reports.forget_failure)
+    pulls.on_available.append(keeper.retry)
     pulls.on_failed.append(reports.note_failure)
     pulls.on_not_shared.append(reports.note_not_shared)
     mismatches = await parts.open(Mismatches(parts.files))

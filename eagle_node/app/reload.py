@@ -80,6 +80,8 @@ class Reloader:
         self._has_reloaded = asyncio.Event()
         self._one_reload = asyncio.Lock()
         self._waits_since: float | None = None
+        self.on_reload: list[Callable[[], None]] = []
+        """Called after each reload of a valid configuration."""
 
     async def reload(self) -> str:
         """Reload; returns the result in one line. An invalid configuration changes nothing.
@@ -121,6 +123,8 @@ class Reloader:
         parts.api_token = token
         self._error = ""
         self.loaded = config
+        for callback in self.on_reload:
+            callback()
         result = f"configuration reloaded: applied {', '.join(changed) or 'no change'}"
         if waiting := self._waiting():
             result += f"; {waiting} will change when no pull runs"

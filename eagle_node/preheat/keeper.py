@@ -160,6 +160,12 @@ class Keeper:
             item.files.clear()
             item.due = 0.0
 
+    def retry(self, name: str | None = None) -> None:
+        """End the back-off of a failed entry, or of all: the cause may be gone."""
+        for item in self._items:
+            if item.failure and name in (None, item.name):
+                item.due = monotonic()
+
     async def run(self) -> None:
         """Follow the list until cancelled."""
         async with TaskSet() as tasks:

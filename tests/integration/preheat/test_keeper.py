@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -193,6 +194,27 @@ async def test_the_remedy_for_a_refused_blob_follows_the_status(
         node = await here.node("a", "--keep", IMAGE)
         (found,) = keep_remedies(await node.until_status(keep_remedies))
     assert remedy in found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["reload", "pull"])
+async def test_a_reload_or_a_pull_ends_the_wait_of_a_failed_entry(
+    tmp_path: Path, event: str
+) -> None:
+    """After its fourth failure it would wait for 16 s."""
+    document = documents.image("kept")
+    async with scripted_site(tmp_path) as here:
+        node = await here.node("a", "--keep", IMAGE, "--tag-ttl=0")
+        await until(lambda: len(here.registry.gets("latest")) >= 4, timeout=60)
+        here.registry.add_manifest("latest", document.body)
+        digests = [here.registry.add(blob) for blob in document.blobs]
+        if event == "reload":
+            node.process.signal(signal.SIGHUP)
+        else:
+            await http.get(manifest_url(node, "latest"), headers=ACCEPT)
+            for digest in digests:
+                await pull_blob(node, digest)
+        await node.until_status(lambda status: states(status) == ["kept"], timeout=12)
 
 
 async def test_the_remedy_for_a_wrong_entry_names_what_is_wrong(tmp_path: Path) -> None:
