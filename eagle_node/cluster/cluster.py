@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node import build_version
 from eagle_node.cluster.discovery import Discovery, LocalNode
@@ -400,13 +401,14 @@ class Cluster:
 
     @property
     def vip_holder(self) -> NodeId | None:
-        """The holder of the virtual IP's lease. This node counts only if it serves the address."""
+        """The holder of the virtual IP's lease. None if it cannot serve the address."""
         leases = self._leases.state.leases if self._leases is not None else ()
         holder = next((each.holder for each in leases if each.name == VIP), None)
         is_reachable_here = self._vip is not None and self._vip.is_reachable
         if holder == self._node_id and not is_reachable_here:
             return None
-        return holder
+        member = self.member(holder) if holder is not None else None
+        return None if member is not None and not member.meta.vip else holder
 
     @property
     def duplicates(self) -> Set[Address]:
@@ -502,7 +504,7 @@ class Cluster:
         self._saved.retry_save()
         for each in sorted(fitness.lasting - self._fitness.lasting):
             log.warning("this node is impaired (%s): it leaves its roles to fitter nodes", each)
-        if fitness != self._fitness:
+        if fitness != self._fitness or self._usable_vip != self._membership.own.meta.vip:
             self._fitness = fitness
             self._update_roles()
 
@@ -632,6 +634,12 @@ class Cluster:
         if not state.is_available and self._membership.own.meta != own_meta:
             self._update_roles()  # the holders depend on this node's metadata too
 
+    @property
+    def _usable_vip(self) -> str:
+        """The virtual IP, unless something keeps it from this node."""
+        vip = self._config.vip
+        return "" if vip is None or (self._vip and self._vip.problems()) else str(vip.ip)
+
     def _gossip_metadata(self) -> None:
         """Gossip this node's metadata. It has no elected roles until the leases are known."""
         roles = self.roles if self._knows_leases else frozenset()
@@ -641,6 +649,7 @@ class Cluster:
             log.info("this node is no longer a %s", role)
         self._logged_roles = roles
         meta = node_metadata(self._config, roles, self._link_rate, self._fitness)
+        meta = replace(meta, vip=self._usable_vip)
         if meta != self._membership.own.meta:
             self._membership.update(meta)
             self._update_candidates()  # membership reports the changes of others only

@@ -91,7 +91,7 @@ class NodeMetadata(Struct, frozen=True, kw_only=True, array_like=True, gc=False)
     upload_rate: Annotated[int, Meta(ge=0, le=1 << 60)] = 0
     """Bytes/s that it can or may send; 0 is unknown."""
     vip: Text = ""
-    """The configured virtual IP."""
+    """The configured virtual IP; empty while its link is down or the address cannot be added."""
     impairments: Roles = ()
     """`Fitness.recent`. Unknown names are ignored."""
     lasting_impairments: Roles = ()

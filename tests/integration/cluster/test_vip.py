@@ -64,6 +64,24 @@ async def test_a_holder_that_cannot_add_the_address_says_so(tmp_path: Path) -> N
             assert await has(net["a"], VIP)
 
 
+async def test_no_node_names_a_holder_that_cannot_add_the_address(tmp_path: Path) -> None:
+    def holder(status: dict[str, Any]) -> object:
+        return status["cluster"]["vip"]["holder"]
+
+    flags = (*FLAGS, DEFAULT_PORT, UNMEASURED)
+    async with network(["a", "b", "other"]) as net:
+        await net["other"].ip(f"address add {VIP}/16 dev eth0")
+        async with (
+            eagle_node(tmp_path / "a", *flags, on=net["a"]) as first,
+            eagle_node(tmp_path / "b", *flags, "--exclude-role=vip", on=net["b"]) as second,
+        ):
+            await until_converged(first, second)
+            status = await first.until_status(lambda now: "answers for" in str(now["problems"]))
+            await second.until_status(lambda now: holder(now) is None)
+            await net["other"].ip(f"address del {VIP}/16 dev eth0")
+            await second.until_status(lambda now: holder(now) == status["node"]["id"])
+
+
 @pytest.mark.parametrize(
     "device",
     [
