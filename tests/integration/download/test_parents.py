@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from functools import partial
 from typing import Any
 
 import pytest
@@ -348,13 +349,14 @@ async def test_a_range_does_not_wait_for_pieces_that_its_reader_expects_from_a_p
     assert reader.transfers
 
 
+async def start_with_tracker(nodes: Nodes, url: str, *seeders: LocalNode) -> LocalNode:
+    client = await nodes.enter_async_context(TrackerClient([url], timeout_s=60))
+    return await nodes.start(*seeders, tracker=client)
+
+
 async def test_a_wave_follows_the_plan_of_a_real_tracker(nodes: Nodes) -> None:
     running = await nodes.enter_async_context(tracker())
-
-    async def start(*seeders: LocalNode) -> LocalNode:
-        client = await nodes.enter_async_context(TrackerClient([running.url], timeout_s=60))
-        return await nodes.start(*seeders, tracker=client)
-
+    start = partial(start_with_tracker, nodes, running.url)
     seeder = await start()
     source = seeder.origins.add(DATA, hold_at=0)
     children = [await start(seeder) for _ in range(5)]
@@ -370,11 +372,7 @@ async def test_a_wave_follows_the_plan_of_a_real_tracker(nodes: Nodes) -> None:
 async def test_a_fallback_that_joins_again_behind_its_child_is_left(nodes: Nodes) -> None:
     """In the chain seeder, first, lacking, last, each end would otherwise wait for the other."""
     running = await nodes.enter_async_context(tracker())
-
-    async def start(*seeders: LocalNode) -> LocalNode:
-        client = await nodes.enter_async_context(TrackerClient([running.url], timeout_s=60))
-        return await nodes.start(*seeders, tracker=client)
-
+    start = partial(start_with_tracker, nodes, running.url)
     seeder = await start()
     source = seeder.origins.add(DATA, hold_at=MIB)
     first, lacking, last = [await start(seeder) for _ in range(3)]
