@@ -84,6 +84,10 @@ class Cursor:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End one use of it."""
         self._window.close_cursor(self)
 
     @property

@@ -99,6 +99,8 @@ class BlobReader:
         """At the time of the request. A small download may end before its file is opened."""
         self._from_origin = (0, b"")
         """An offset, and the origin's bytes from there on, for a client that waits."""
+        self._unsent: list[Cursor] = []
+        """For the ranges of `fetching` that `send` has not begun."""
         self._writing = threading.Lock()
         """A thread holds it while it writes. So one that hangs at the disk can be replaced."""
 
@@ -152,15 +154,24 @@ class BlobReader:
             yield
             return
         first = ByteRange(ranges[0].start, ranges[0].start + 1)
-        with ExitStack() as cursors:
+        try:
             for each in filter(file.missing, [first] if file.window.is_sliding else ranges):
-                cursors.enter_context(file.window.cursor(Reading.FETCH, each))
+                self._unsent.append(file.window.cursor(Reading.FETCH, each))
                 self._blob.download()
             if file.missing(first):
                 with suppress(TimeoutError, DiskFailure):
                     async with asyncio.timeout(self._keepalive_s):
                         await self._wait_for(file, first)
             yield
+        finally:
+            self._close_unsent(file.range)
+
+    def _close_unsent(self, run: ByteRange) -> None:
+        """Close the cursors within ``run``. They do not move, so they would hold up a window."""
+        for cursor in self._unsent.copy():
+            if run.start <= cursor.offset and cursor.stop <= run.stop:
+                self._unsent.remove(cursor)
+                cursor.close()
 
     async def _wait_for(self, file: BlobFile, wanted: ByteRange) -> None:
         download = self._blob.download()
@@ -198,6 +209,7 @@ class BlobReader:
             )
             try:
                 with cursor:
+                    self._close_unsent(wanted)
                     async with self._first_bytes_early(file, cursor):
                         await self._send_from(file, cursor, client)
                 return

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from eagle_node.cache.window import Cursor, Reading
+from eagle_node.cache.window import MIN_WINDOW, Cursor, Reading
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
@@ -75,6 +75,26 @@ async def test_a_client_that_has_stopped_holds_up_no_other(
     async with stopped_client(host, 0, is_whole=True):
         await assert_arrives(host)
     assert seeder.origins.sources[BLOB].sent <= SIZE + WINDOW
+
+
+async def test_a_window_that_begins_within_a_range_leaves_its_start_behind(
+    nodes: Nodes, seeder: LocalNode
+) -> None:
+    """Otherwise the start would take half of the read-ahead, and be fetched a second time."""
+    source = seeder.origins.add(DATA, hold_at=MIB)
+    host = await nodes.start(seeder)
+    host.origins.add(DATA, hold_at=0)
+    wanted = ByteRange(0, 4 * WINDOW)
+    body = bytearray()
+    request = await host.manager.request(BLOB, RIGHT, is_whole=False)
+    with await BlobReader.open(host.manager, request) as reader:
+        async with asyncio.timeout(PATIENCE_S), reader.fetching([wanted]):
+            file = await host.file(BLOB)
+            file.window.limit(MIN_WINDOW)
+            source.may_send.set()
+            await reader.send(wanted, lambda data, _: body.extend(data))
+            assert not file.window.wanted()
+    assert body == DATA[: wanted.stop]
 
 
 async def test_a_client_overtakes_one_that_has_stopped_far_ahead(host: LocalNode) -> None:
