@@ -49,6 +49,14 @@ Advance = Callable[[int], None]
 _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=120.0)
 """Within two minutes the node has tried all its sources."""
 _CHUNK = 1 << 20
+_WRONG_ORIGIN = (
+    "its origin, or a proxy on the way, has sent wrong bytes; try again, and if they stay wrong, "
+    "have that server repaired"
+)
+_WRONG_PART = (
+    "the partial file of an earlier run may have been wrong, and is deleted; run the same command "
+    "again"
+)
 _ATTEMPTS = 3
 """Each attempt resumes the previous one."""
 MAX_PARALLEL_BLOBS = 4
@@ -213,7 +221,8 @@ class Fetcher:
                 if out is not None:
                     await asyncio.to_thread(out.write, chunk)
                 advance(len(chunk))
-        _verify(source, digest.hexdigest())
+        advice = "" if out is None else "discard the output: "
+        _verify(source, digest.hexdigest(), advice + _WRONG_ORIGIN)
         return size
 
     async def download_mutable(self, source: Source, out: Destination, advance: Advance) -> int:
@@ -236,8 +245,9 @@ class Fetcher:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise EagleError(f"another eagle-node get is writing {path}") from error
+            cause = _WRONG_PART if os.fstat(file.fileno()).st_size else _WRONG_ORIGIN
             try:
-                _verify(source, await self._resume(source, file, advance))
+                _verify(source, await self._resume(source, file, advance), cause)
                 file.flush()
                 await asyncio.to_thread(os.fsync, file.fileno())
                 os.replace(part, path)
@@ -327,10 +337,10 @@ def partial_path(path: Path) -> Path:
     return path.with_name(f".{path.name}.part")
 
 
-def _verify(source: Source, found: str) -> None:
+def _verify(source: Source, found: str, cause: str) -> None:
     algorithm, _, expected = source.digest.partition(":")
     if found != expected:
-        raise DigestMismatch(f"asked for {source.digest} and got {algorithm}:{found}; discarded")
+        raise DigestMismatch(f"asked for {source.digest} and got {algorithm}:{found}: {cause}")
 
 
 def _message(body: bytes) -> str:

@@ -25,7 +25,7 @@ from tests.integration.content.documents import artifact
 from tests.support import MIB, http, write
 from tests.support.images import Image, many_layers_image, push, random_image
 from tests.support.node import EAGLE_NODE, Node, eagle_node
-from tests.support.origin import NAME
+from tests.support.origin import NAME, Behaviour
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, traffic
 from tests.support.site import scripted_site, site
@@ -108,7 +108,7 @@ async def test_a_partial_blob_is_resumed_and_verified(tmp_path: Path) -> None:
     async with scripted_site(tmp_path) as here:
         node, blob = await here.node("a"), f"{NAME}/{REPOSITORY}@{here.registry.add(content)}"
         part.write_bytes(bytes(MIB))
-        with pytest.raises(CommandFailed, match="status 1"):
+        with pytest.raises(CommandFailed, match=r"(?s)status 1.*earlier run.*same command again"):
             await get(node, blob, out, "--blob")
         assert (part.exists(), out.exists()) == (False, False)
         part.write_bytes(content[:MIB])
@@ -116,6 +116,15 @@ async def test_a_partial_blob_is_resumed_and_verified(tmp_path: Path) -> None:
         assert out.read_bytes() == content
         piped = await run(command(node, blob, "--blob", "-o", "-"))
         assert (piped.stdout.encode(), piped.stderr.split()[0]) == (content, digest_of(content))
+
+
+async def test_wrong_bytes_of_the_origin_are_blamed_on_it(tmp_path: Path) -> None:
+    """The node cuts the first response off. It cannot verify the range that resumes it."""
+    async with scripted_site(tmp_path) as here:
+        node, digest = await here.node("a"), here.registry.add_random(4 * MIB)
+        here.registry.always(digest, Behaviour(wrong=True, rate=8 * MIB))
+        with pytest.raises(CommandFailed, match=r"its origin.* has sent wrong bytes; try again"):
+            await get(node, f"{NAME}/{REPOSITORY}@{digest}", tmp_path / "x", "--blob")
 
 
 async def test_ctrl_c_leaves_a_partial_file_that_the_same_command_resumes(tmp_path: Path) -> None:
