@@ -36,7 +36,13 @@ from eagle_node.registry.authorization import (
 )
 from eagle_node.registry.documents import DocumentQuery, Revocation
 from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
-from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
+from eagle_node.registry.responses import (
+    MANIFESTS,
+    BlobPermission,
+    Manifest,
+    accepted,
+    is_same_response,
+)
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -492,22 +498,36 @@ class ManifestCache:
     async def _is_absence_needed(self, query: Query, denial: Denied, *, is_stored: bool) -> bool:
         """Whether ``denial`` says that a tag or branch does not exist, and an outage needs that.
 
-        Only names that belong to stored content count. Any client can invent others, whose 404s
+        Only names that belong to real content count. Any client can invent others, whose 404s
         would displace permissions. A branch has many documents, so another one may be stored.
         """
         if denial.status != 404 or not _tag_of(query):
             return False
         if isinstance(query, DocumentQuery):
             return query.denies_branch(denial) and (is_stored or await self._knows_branch(query))
-        return is_stored or await self._knows_subject(query)
+        return is_stored or await self._has_subject(query)
 
-    async def _knows_subject(self, query: ManifestQuery) -> bool:
-        """Whether it is a usual tag for referrers of a manifest that this client may read."""
+    async def _has_subject(self, query: ManifestQuery) -> bool:
+        """Whether it is a usual tag for referrers of a manifest that this client may read.
+
+        A client that has the manifest already does not ask for it, so this may cost one HEAD.
+        """
         found = REFERRERS_TAG.fullmatch(query.reference)
         if found is None or query.reference[found.end(1) :] not in _REFERRERS_SUFFIXES:
             return False
-        subject = query.permission(parse_digest(f"sha256:{found[1]}"))
-        return await self.authorizations.get_stale(subject, query.credentials) is not None
+        if not self.authorizations.max_stale_s:
+            return False
+        subject = parse_digest(f"sha256:{found[1]}")
+        for name in (query.permission(subject), _absence(query)):
+            if await self.authorizations.get_stale(name, query.credentials) is not None:
+                return True
+        try:
+            await self._source.manifest(
+                replace(query, reference=subject, method="HEAD", accept=MANIFESTS)
+            )
+        except EagleError:
+            return False
+        return True
 
     async def _knows_branch(self, query: DocumentQuery) -> bool:
         return bool(await self._store.tagged(query.repository, _branch_reference(query)))
