@@ -228,7 +228,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     reports = PullReports(parts.events)
     parts.problem_checks.append(reports.not_shared)
     keeper = start_keeper(parts)
-    reloader.on_reload.append(keeper.retry)
+    reloader.on_reload.append(keeper.retry_all)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts, keeper)
     control = NodeControl(
@@ -434,7 +434,7 @@ async def start_proxy(
     pulls = Pulls(parts.metrics, reports.publish)
     pulls.on_begin.append(rollouts.follow_pull)
     pulls.on_available.append(reports.forget_failure)
-    pulls.on_available.append(keeper.retry)
+    pulls.on_available.append(keeper.note_available)
     pulls.on_failed.append(reports.note_failure)
     pulls.on_not_shared.append(reports.note_not_shared)
     mismatches = await parts.open(Mismatches(parts.files))

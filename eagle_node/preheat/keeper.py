@@ -85,6 +85,8 @@ class _Item(Struct):
     failure: PullFailure | None = None
     """That of the last attempt."""
     retry_s: float = _TICK_S
+    may_retry_early: bool = True
+    """False from `Keeper.note_available` until an attempt succeeds."""
     due: float = 0.0
     """0 until an attempt has ended, from the start or from `Keeper.forget`."""
     work: asyncio.Task[None] | None = None
@@ -160,11 +162,22 @@ class Keeper:
             item.files.clear()
             item.due = 0.0
 
-    def retry(self, name: str | None = None) -> None:
-        """End the back-off of a failed entry, or of all: the cause may be gone."""
+    def retry_all(self) -> None:
+        """End the back-off of the failed entries: the cause may be gone."""
         for item in self._items:
-            if item.failure and name in (None, item.name):
+            if item.failure:
                 item.due = monotonic()
+
+    def note_available(self, name: str) -> None:
+        """A client has pulled or pushed ``name``. That ends the back-off of its entry once.
+
+        If the entry fails again, it has a cause that clients lack, such as a wrong login.
+        """
+        now = monotonic()
+        for item in self._items:
+            if item.name == name and item.failure and now < item.due and item.may_retry_early:
+                item.may_retry_early = False
+                item.due = now
 
     async def run(self) -> None:
         """Follow the list until cancelled."""
@@ -252,6 +265,7 @@ class Keeper:
             item.files.clear()
             item.due = monotonic() + _REFRESH_S * random.uniform(0.5, 1.5)
             item.retry_s = _TICK_S
+            item.may_retry_early = True
         finally:
             item.is_downloading = False
             if item.former and (item.failure or self._is_here(item)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 from pathlib import Path
@@ -19,7 +20,7 @@ from tests.support.fleet import change_setting
 from tests.support.hub import TOKEN, running_hub
 from tests.support.images import push, random_image
 from tests.support.node import Node, eagle_node
-from tests.support.origin import NAME, Behaviour, scripted_origin
+from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, refusal
 from tests.support.registry import USER
 from tests.support.site import scripted_site, site
@@ -215,6 +216,39 @@ async def test_a_reload_or_a_pull_ends_the_wait_of_a_failed_entry(
             for digest in digests:
                 await pull_blob(node, digest)
         await node.until_status(lambda status: states(status) == ["kept"], timeout=12)
+
+
+@pytest.mark.slow
+async def test_pulls_end_the_wait_of_an_entry_only_once(tmp_path: Path) -> None:
+    """Its wrong login would otherwise reach the registry every 2 s, which locks an account."""
+    document = documents.image("kept")
+    login = {"auths": {NAME: {"username": "node", "password": "wrong"}}}
+    flag = f"--preheat-docker-config={write(tmp_path / 'docker.json', json.dumps(login))}"
+    right = {"Authorization": "Basic cmlnaHQ6cmlnaHQ="}
+    content = Origin()
+    content.add_manifest("latest", document.body)
+    digests = [content.add(blob) for blob in document.blobs]
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        if request.headers.get("Authorization") == right["Authorization"]:
+            return await content.serve(request)
+        return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="test"'})
+
+    def wrong_logins() -> int:
+        return sum(each not in (None, *right.values()) for each in origin.authorizations)
+
+    async with (
+        scripted_origin(answer) as origin,
+        eagle_node(tmp_path / "a", *origin.flags, "--keep", IMAGE, flag) as node,
+    ):
+        await until(lambda: wrong_logins() >= 4, timeout=60)
+        before = wrong_logins()
+        for _ in range(12):
+            await http.get(manifest_url(node, "latest"), headers=ACCEPT | right)
+            for digest in digests:
+                assert (await http.get(blob_url(node, digest), headers=right)).status == 200
+            await asyncio.sleep(1)
+        assert 1 <= wrong_logins() - before <= 2
 
 
 async def test_the_remedy_for_a_wrong_entry_names_what_is_wrong(tmp_path: Path) -> None:
