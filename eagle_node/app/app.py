@@ -408,7 +408,7 @@ def start_keeper(parts: Parts) -> Keeper:
     )
     if parts.config.keep:
         parts.work["keeper"] = keeper.run
-        parts.key_removal.subscribe(keeper.forget)
+        parts.key_removal.on_forgotten.append(keeper.forget)
     return keeper
 
 

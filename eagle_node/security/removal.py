@@ -42,6 +42,8 @@ class KeyRemoval:
         self._accepted = key_ids(keys)
         self._recorded: frozenset[str] = frozenset()
         self._subscribers: list[Forget] = []
+        self.on_forgotten: list[Callable[[], None]] = []
+        """Called once all subscribers have forgotten for the last time. Later answers stay."""
         self._has_changed = asyncio.Event()
         self._is_due = False
         self._has_write_failed = False
@@ -85,8 +87,10 @@ class KeyRemoval:
                 self._is_due = False
                 is_repeat_due = True
                 await self._forget()
-            elif is_repeat_due:
-                is_repeat_due = not await self._forget()
+            elif is_repeat_due and await self._forget():
+                is_repeat_due = False
+                for callback in self.on_forgotten:
+                    callback()
             await self._record(accepted | self._recorded if is_repeat_due else accepted)
 
     async def _forget(self) -> bool:

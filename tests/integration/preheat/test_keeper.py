@@ -12,6 +12,7 @@ import pytest
 from aiohttp import web
 
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
+from tests.integration.bad_input.support import fill
 from tests.integration.cluster.hosts import Hosts
 from tests.integration.content import documents
 from tests.support import MIB, http, write
@@ -21,6 +22,7 @@ from tests.support.hub import TOKEN, running_hub
 from tests.support.images import push, random_image
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
+from tests.support.process import run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, refusal
 from tests.support.registry import USER
 from tests.support.site import scripted_site, site
@@ -82,6 +84,39 @@ async def test_a_kept_image_survives_an_outage_after_a_rotation_of_the_key(tmp_p
         await here.registry.process.kill()
         for node in nodes:
             await pull_image(node, image)
+
+
+@pytest.mark.slow
+async def test_a_rotation_on_a_full_disk_refreshes_an_entry_when_there_is_room(
+    tmp_path: Path,
+) -> None:
+    """Until then the stores try to forget every 5 s. Pull limits would count each refresh."""
+    document = documents.image("kept")
+    disk = tmp_path / "a" / "data"
+    await run(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=20m,mode=700", "tmpfs", str(disk)])
+    try:
+        async with scripted_site(tmp_path, "--keep", IMAGE, "--cache-reserve=0") as here:
+            here.registry.add_manifest("latest", document.body)
+            for blob in document.blobs:
+                here.registry.add(blob)
+            hosts = Hosts(here)
+            (node,) = await hosts.cluster("a")
+            await node.until_status(lambda status: states(status) == ["kept"])
+            await node.restart()  # it empties the databases' logs, which have room for writes
+            await node.until_status(lambda status: states(status) == ["kept"])
+            fill(disk)
+            before = len(here.registry.gets("latest"))
+            key_id = (await hosts.rotate("a"))["key"]
+            await node.until_logged("are still on disk", count=6)
+            assert len(here.registry.gets("latest")) == before
+            (disk / "filler").unlink()
+            await until(lambda: (disk / "key-ids.txt").read_text().split() == [key_id])
+            await node.until_status(lambda status: states(status) == ["kept"])
+            here.registry.always("latest", Behaviour(status=503))
+            await node.restart()
+            assert (await http.get(manifest_url(node, "latest"), headers=ACCEPT)).status == 200
+    finally:
+        await run(["umount", "--lazy", str(disk)])
 
 
 async def test_an_entry_follows_the_labels_and_its_login_serves_no_client(tmp_path: Path) -> None:
