@@ -89,7 +89,8 @@ class Catalog:
         """Read the files. Raises `StartError`.
 
         A catalog that was written with none of ``key_ids`` is set aside: it may be that of another
-        cluster, and would spread in this one.
+        cluster, and would spread in this one. `held` stays: the host may have joined its former
+        cluster again, and have the only replica.
         """
         try:
             saved, encoded = await asyncio.to_thread(self._read, key_ids)
@@ -256,7 +257,7 @@ class Catalog:
             return empty, {}
         if key_ids.isdisjoint(saved.key_ids):
             set_aside(self._path, "it was written with another cluster key", state="foreign")
-            return empty, {}
+            return msgspec.structs.replace(empty, held=saved.held), {}
         bodies = (path.read_bytes() for path in self._directory.glob("sha256-*"))
         return saved, {digest_of(body): body for body in bodies}
 

@@ -199,7 +199,8 @@ class Replicas:
     async def _look_after(self, content: Digest) -> float:
         """Returns the seconds after which it is due again."""
         if (imported := self._wanted.get(content)) is None:
-            await self._release(content)
+            if self._catalog.has_entries:  # else the cluster's entries may be on their way
+                await self._release(content)
             return _CHECK_S
         self._hold(content)
         progress = await self._ask_nodes(imported)
