@@ -67,16 +67,23 @@ class _Kept(Struct, frozen=True, kw_only=True):
     settings: tuple[str, ...] = ()
     imports: tuple[str, ...] | None = ()
     """None: the node has not listed them."""
+    imports_without_replica: tuple[str, ...] = ()
 
 
 async def _kept_from_members(config: Config) -> _Kept:
     if not config.in_cluster:
         return _Kept()
-    imports = None
-    with suppress(EagleError, TimeoutError):
+    settings = tuple(read_settings(config.data_dir).options)
+    try:
         async with asyncio.timeout(_TIMEOUT_S), own_client(config) as api:
-            imports = tuple(each.image for each in (await api.imports()).imports)
-    return _Kept(settings=tuple(read_settings(config.data_dir).options), imports=imports)
+            imports = (await api.imports()).imports
+    except (EagleError, TimeoutError):
+        return _Kept(settings=settings, imports=None)
+    return _Kept(
+        settings=settings,
+        imports=tuple(each.image for each in imports),
+        imports_without_replica=tuple(each.image for each in imports if not each.holders),
+    )
 
 
 def _print_kept(kept: _Kept) -> None:
@@ -89,6 +96,10 @@ def _print_kept(kept: _Kept) -> None:
     if kept.imports is None or kept.imports:
         names = _some(kept.imports) if kept.imports else "if there are any"
         print(f"  imports ({names}): eagle-node images --imported")
+    if kept.imports_without_replica:
+        remedy = "Import again, or let the host that had the replica join again."
+        names = _some(kept.imports_without_replica)
+        print(f"No live node has a replica of {names}, so pulls may fail. {remedy}")
 
 
 def _some(names: Sequence[str]) -> str:

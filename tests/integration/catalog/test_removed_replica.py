@@ -23,7 +23,7 @@ async def test_a_removed_host_that_joins_again_brings_its_replica_back(tmp_path:
         (holder,) = found[MODEL]
         (other,) = nodes.keys() - {holder}
 
-        await hosts.run(other, "remove", holder)
+        assert f"No live node has a replica of {MODEL}" in await hosts.run(other, "remove", holder)
         assert await holders(nodes[other]) == {MODEL: []}
 
         await nodes[holder].terminate()
