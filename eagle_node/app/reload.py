@@ -112,16 +112,17 @@ class Reloader:
                 # The new directory lacks the cluster's settings, so all waits for the restart.
                 config = replace(self.loaded, data_dir=config.data_dir)
             check_usable(config)
-            changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
             token_file = parts.config.api_token_file
             token = await start_thread(read_token, token_file) if token_file else None
-            self._apply(config, changed)
-        except (UsageError, NoSpace, Overloaded) as error:
+        except (UsageError, Overloaded) as error:
             self._error = f"configuration not reloaded: {error}"
             log.error("%s; the node continues as before", self._error)
             return self._error
         parts.api_token = token
         self._error = ""
+        config = self._resize_cache(config)
+        changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
+        self._apply(config, changed)
         self.loaded = config
         for callback in self.on_reload:
             callback()
@@ -130,7 +131,9 @@ class Reloader:
             result += f"; {waiting} will change when no pull runs"
         if pending := self._pending():
             result += f"; a restart is needed for {pending}"
-        log.log(logging.WARNING if pending else logging.INFO, "%s", result)
+        if self._error:
+            result += f"; {self._error}"
+        log.log(logging.WARNING if pending or self._error else logging.INFO, "%s", result)
         return result
 
     async def until_rebuild(self) -> None:
@@ -185,10 +188,18 @@ class Reloader:
             text = f"{waiting} will change when no pull runs, but this node is always busy"
             yield warning("configuration", text, "systemctl restart eagle-node")
 
+    def _resize_cache(self, config: Config) -> Config:
+        """Returns ``config`` with the size that holds. The next reload retries a refused one."""
+        if config.cache_size != self.loaded.cache_size:
+            try:
+                self._parts.cache.space.resize(config.cache_size)
+            except NoSpace as error:
+                self._error = f"cache-size is not applied: {error}"
+                return replace(config, cache_size=self.loaded.cache_size)
+        return config
+
     def _apply(self, config: Config, changed: list[str]) -> None:
         parts = self._parts
-        if "cache-size" in changed:  # first, because only it can fail
-            parts.cache.space.resize(config.cache_size)
         if "cache-reserve" in changed:
             parts.cache.space.set_reserve(config.cache_reserve)
         if "upload-limit" in changed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from contextlib import aclosing, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from tests.support.node import ANY_PORT, EAGLE_NODE, ELECTED, Node, cluster_key,
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import blob_url, pull_blob
 from tests.support.site import scripted_site
+from tests.support.waiting import until_value
 
 
 def bearer(token: str) -> dict[str, str]:
@@ -96,6 +98,31 @@ async def test_sighup_applies_what_it_can_and_names_what_needs_a_restart(tmp_pat
         assert (await http.get(f"{node.api_url}/v1/status", headers=bearer("old"))).status == 401
         assert "cache-sise" in (await reload("cache-sise = 1\n", "not reloaded"))[0]
         assert await reload(valid, "applied no change") == []
+
+
+async def test_a_cache_size_below_the_pins_holds_up_no_other_change(tmp_path: Path) -> None:
+    """The cluster may set a size that is too small for the pins or replicas of one host."""
+    file = write(tmp_path / "config.toml", 'cache-size = "1GB"')
+    async with scripted_site(tmp_path, f"--config={file}") as here:
+        node = await here.node("a")
+        digest = here.registry.add_random(2 * MIB)
+        await pull_blob(node, digest)
+        url = f"{node.api_url}/v1/blobs/{digest}"
+        await until_value(
+            partial(http.request, "POST", f"{url}/pin", json={}), lambda x: x.status == 200
+        )
+
+        write(file, 'cache-size = "1MB"\nupload-limit = "5MB"')
+        node.process.signal(signal.SIGHUP)
+        await node.until_logged("applied upload-limit")
+        status = await node.api("/v1/status")
+        assert status["cache"]["limit_bytes"] == 10**9
+        assert "cache-size is not applied: pinned blobs hold" in str(status["problems"])
+
+        assert (await http.request("POST", f"{url}/unpin", json={})).status == 200
+        node.process.signal(signal.SIGHUP)
+        status = await node.until_status(lambda now: now["cache"]["limit_bytes"] == 10**6)
+        assert "cache-size is not applied" not in str(status["problems"])
 
 
 async def test_a_change_of_the_registries_waits_for_the_running_pull(tmp_path: Path) -> None:
