@@ -44,7 +44,10 @@ _LEAVE_S = 10.0
 """These two together are well below `EXCLUSIVE_S`, after which another rotation may begin."""
 _EXCLUDED = "it is excluded"
 _WAIT = "Run this again in a minute."
-_FORGOTTEN = "A cached image that keep does not name survives an outage only after its next pull."
+_FORGOTTEN = (
+    "Cached images and models survive an outage only after their next pull or preheat. "
+    "The entries of keep are refreshed now; that fails while their registry is down."
+)
 """The removal of any key has this effect, also that of a new key that was never used."""
 
 

@@ -651,7 +651,7 @@ async def test_a_linked_key_file_stops_a_rotation_and_a_join_before_any_change(
 
     text = await hosts.refused("a", "keys", "rotate")
     assert "managed-b.key instead" in text
-    assert "survives an outage only after its next pull" in text
+    assert "survive an outage only after their next pull" in text
     invitation = await hosts.invitation("a")
     assert "managed-c.key instead" in await hosts.refused("c", "join", *invitation, "--force")
     assert [hosts.keys(name) for name in "abc"] == keys
