@@ -215,6 +215,10 @@ class Models:
         names = (name for name, target in reversed(self._commits.items()) if target == commit)
         return next(names, commit)
 
+    def has_moved(self, reference: HubReference, commit: HubReference) -> bool:
+        """Whether this node has last resolved a branch or tag to another commit. It asks nobody."""
+        return self._commits.get(reference, commit) != commit
+
     def changed(self, repository: HubRepository, client: HubClient) -> None:
         """A client of this node has written to ``repository``."""
         self._authorizations.source.repository_changed(self._stored_as(repository, client))

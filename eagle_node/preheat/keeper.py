@@ -82,6 +82,8 @@ class _Item(Struct):
     """While it is true, the space for its missing blobs is reserved."""
     files: Selected = {}
     """Those of a model that attempts have resolved before the hub's quota ended them."""
+    commit: HubReference | None = None
+    """That of a model's `blobs`."""
     failure: PullFailure | None = None
     """That of the last attempt."""
     retry_s: float = _TICK_S
@@ -207,7 +209,15 @@ class Keeper:
             return False
         if not self._has_joined() or (item.entry.selector and self._labels_failure):
             return False
-        return monotonic() >= item.due or not (item.failure or self._is_here(item))
+        if monotonic() >= item.due:
+            return True
+        return not item.failure and (self._has_moved(item) or not self._is_here(item))
+
+    def _has_moved(self, item: _Item) -> bool:
+        """Whether a client has seen a new commit. In an outage all clients would ask for it."""
+        if item.commit is None:
+            return False
+        return self._models.has_moved(parse_model(item.name), item.commit)
 
     async def _select(self) -> None:
         """Apply the selectors. While the labels cannot be read, the selection stays."""
@@ -310,7 +320,8 @@ class Keeper:
             for each in files
         }
         await self._models.cache_refs(model.repository, (each.file.path for each in files), client)
-        self._on_model(model, files[0].commit.revision, list(blobs.values()))
+        item.commit = files[0].commit
+        self._on_model(model, item.commit.revision, list(blobs.values()))
         return _Resolved(blobs, credentials)
 
     async def _resolve_image(self, item: _Item) -> _Resolved:

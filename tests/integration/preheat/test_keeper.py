@@ -361,6 +361,26 @@ async def test_a_kept_model_is_served_at_a_port_that_serves_nothing_else(tmp_pat
         assert (await http.get(f"{hub.url}/hf/", proxy=port)).status == 403
 
 
+async def test_a_model_follows_a_new_commit_once_a_client_has_seen_it(tmp_path: Path) -> None:
+    """In an outage the branch leads to that commit, so the files of the former one do not help."""
+    async with running_hub() as hub:
+        hub.commit("org/model", {"config.json": b"{}", "a.safetensors": bytes(MIB)})
+        async with eagle_node(tmp_path, "--keep=hf://org/model", "--tag-ttl=0", *hub.flags) as node:
+            await node.until_status(lambda status: states(status) == ["kept"])
+            weights = bytes(2 * MIB)
+            commit = hub.commit("org/model", {"a.safetensors": weights})
+            assert (await http.get_json(f"{node.proxy_url}/hf/api/models/org/model"))[
+                "sha"
+            ] == commit
+            await node.until_status(
+                lambda status: states(status) == ["kept"] and status["kept"][0]["size"] > 2 * MIB
+            )
+
+            hub.status = 503
+            url = f"{node.proxy_url}/hf/org/model/resolve/{commit}/a.safetensors"
+            assert (await http.get(url)).body == weights
+
+
 async def test_of_two_entries_that_do_not_fit_together_one_is_kept(tmp_path: Path) -> None:
     async with site(tmp_path) as here:
         for tag in "ab":
