@@ -30,6 +30,7 @@ from eagle_node.api.server import (
 from eagle_node.app.control import NodeControl
 from eagle_node.app.imports import take_upload
 from eagle_node.app.parts import Parts, retry_write
+from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.catalog.messages import UPLOAD_PATH
 from eagle_node.catalog.service import ImportService
 from eagle_node.common import http_server, yamux
@@ -54,7 +55,9 @@ _AUTHORIZED = "X-Eagle-Authorized"
 _MIN_ID_PREFIX = 4
 
 
-async def start_api(parts: Parts, control: NodeControl, imports: ImportService | None) -> None:
+async def start_api(
+    parts: Parts, control: NodeControl, imports: ImportService | None, shared: SettingsSync | None
+) -> None:
     """Serve the control API and metrics. Raises `UsageError` if the API lacks a needed token."""
     config = parts.config
     if config.api_token_file is not None:
@@ -68,7 +71,7 @@ async def start_api(parts: Parts, control: NodeControl, imports: ImportService |
     others = None
     if parts.identity is not None:
         others = await _forwarder(parts, parts.identity.ssl_context(server=False))
-    ask_node = partial(_ask_node, parts, own, others)
+    ask_node = partial(_ask_node, parts, shared, own, others)
 
     def build(policy: AccessPolicy) -> web.Application:
         app = build_api(control, parts.metrics, parts.events, policy=policy, ask_node=ask_node)
@@ -209,7 +212,12 @@ async def add_forwarded_api(parts: Parts, app: web.Application) -> None:
 
 
 async def _ask_node(
-    parts: Parts, own: Forwarder, others: Forwarder | None, route: Route, request: web.Request
+    parts: Parts,
+    shared: SettingsSync | None,
+    own: Forwarder,
+    others: Forwarder | None,
+    route: Route,
+    request: web.Request,
 ) -> web.StreamResponse:
     """Forward ``/v1/nodes/NODE/…``. Raises `ApiError` if the node cannot be asked."""
     node = request.match_info["node"]
@@ -220,7 +228,7 @@ async def _ask_node(
     if parts.own.cluster is None:
         why = "a node with static roles cannot ask other nodes"
         raise ApiError(f"{why}; run the command on {node[:80]!r}, or use --role auto", status=404)
-    member = _live_member(parts.own.cluster, node)
+    member = _live_member(parts.own.cluster, node, removed=shared.own.removed if shared else ())
     name = member.meta.name or member.node_id
     host = member.address.host
     if others is None:
@@ -233,14 +241,14 @@ async def _ask_node(
     return await others.forward(route, request, base, to=name, added={_AUTHORIZED: "1"})
 
 
-def _live_member(cluster: Cluster, text: str) -> Member:
+def _live_member(cluster: Cluster, text: str, *, removed: Collection[str]) -> Member:
     """Raises `ApiError` if there is none. It says what became of a former member."""
     if member := _find_member(cluster.members().values(), text):
         return member
     if (member := _find_member(cluster.departed().values(), text)) is None:
         raise ApiError(f"the cluster has no node {text[:80]!r}", status=404)
     state = "has left the cluster"
-    if member in cluster.dead_members():
+    if member in cluster.dead_members() and member.node_id not in removed:
         state = "is dead: it does not answer; run eagle-node doctor there"
     name = member.meta.name or member.node_id
     raise ApiError(f"{name} at {member.address.host} {state}", status=404)

@@ -235,7 +235,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts, preheater, reports, reloader, clones, network, rollouts, keeper, shared, imports
     )
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
-    await start_api(parts, control, imports)
+    await start_api(parts, control, imports, shared)
     if config.webhook_listen is not None:
         await start_webhooks(parts, config.webhook_listen, preheater)
     if not config.advertise:

@@ -521,6 +521,15 @@ async def test_the_former_id_of_a_reinstalled_host_holds_up_no_removal(hosts: Ho
     assert "is removed" in await hosts.run("a", "remove", "c")
 
 
+async def test_a_dead_host_that_is_removed_has_left(hosts: Hosts) -> None:
+    first, _, killed = await hosts.cluster("a", "b", "c")
+    await killed.kill()
+    await first.until_status(lambda status: ("c", "dead") in states(status))
+    await hosts.run("a", "remove", "c")
+    await first.until_status(lambda status: ("c", "left") in states(status))
+    assert "has left" in await hosts.refused("a", "status", "--node", "c")
+
+
 @pytest.mark.parametrize("transport", ["http", pytest.param("bittorrent", marks=pytest.mark.slow)])
 async def test_a_rotation_fails_no_pull_and_restarts_nothing(hosts: Hosts, transport: str) -> None:
     nodes = await hosts.cluster("a", "b", "c", flags=(f"--transport={transport}",))
