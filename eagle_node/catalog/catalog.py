@@ -34,6 +34,7 @@ MAX_BYTES = 256 << 20
 _MAX_AHEAD_MS = 100 * 366 * 86_400_000
 """A version further in the future is ignored. The limit moves, so each entry can be replaced. It is
 wide, because a host without a time server may start in 1970."""
+_EMPTY = SavedCatalog(entries=(), held=(), key_ids=(), checksum="")
 
 
 class Imported(Struct, frozen=True):
@@ -244,22 +245,33 @@ class Catalog:
     # The files. These methods block.
 
     def _read(self, key_ids: Set[str]) -> tuple[SavedCatalog, dict[Digest, bytes]]:
-        empty = SavedCatalog(entries=(), held=(), key_ids=(), checksum="")
         try:
             saved = msgspec.json.decode(self._path.read_bytes(), type=SavedCatalog)
         except FileNotFoundError:
-            return empty, {}
+            return self._after_foreign(), {}
         except ValueError as error:
             set_aside(self._path, str(error))
-            return empty, {}
+            return _EMPTY, {}
         if _checksum(saved.entries) != saved.checksum:
             set_aside(self._path, "its checksum is wrong")
-            return empty, {}
+            return _EMPTY, {}
         if key_ids.isdisjoint(saved.key_ids):
             set_aside(self._path, "it was written with another cluster key", state="foreign")
-            return msgspec.structs.replace(empty, held=saved.held), {}
+            return self._after_foreign(), {}
         bodies = (path.read_bytes() for path in self._directory.glob("sha256-*"))
         return saved, {digest_of(body): body for body in bodies}
+
+    def _after_foreign(self) -> SavedCatalog:
+        """An empty catalog with the replicas of the one that was set aside for its key, if any.
+
+        They stay in that file, because nothing is written until there are entries.
+        """
+        try:
+            body = Path(f"{self._path}.foreign").read_bytes()
+            held = msgspec.json.decode(body, type=SavedCatalog).held
+        except (OSError, ValueError):
+            return _EMPTY
+        return msgspec.structs.replace(_EMPTY, held=held)
 
     def _write_contents(self, encoded: Mapping[Digest, bytes]) -> None:
         self._directory.mkdir(mode=0o700, exist_ok=True)

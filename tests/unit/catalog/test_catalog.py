@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 
@@ -74,6 +75,23 @@ async def test_the_catalog_follows_a_rotation_but_not_into_another_cluster(tmp_p
     assert NAME in (await loaded(tmp_path, keys=frozenset({"third"}))).imported
     assert not (await loaded(tmp_path, keys=frozenset({"other"}))).has_entries
     assert (tmp_path / "entries.json.foreign").exists()
+
+
+async def test_replicas_are_remembered_until_the_entries_of_the_new_key_arrive(
+    tmp_path: Path,
+) -> None:
+    """The node may start several times before it meets another one."""
+    former = await loaded(tmp_path / "here")
+    await former.add({NAME: content(b"a")}, 1)
+    start = partial(loaded, tmp_path / "here", keys=frozenset({"other"}))
+    assert (await start()).held == former.held
+    here = await start()
+    assert here.held == former.held
+    assert not here.has_entries
+
+    await merge(here, former)
+    await here.set_held(former.imported[NAME].id, is_held=False)
+    assert not (await start()).held
 
 
 @pytest.mark.parametrize("pattern", ["entries.json", "sha256-*"])
