@@ -109,6 +109,7 @@ async def run_node(
         shrink_tls_buffers()
         asyncio.get_running_loop().set_default_executor(started_executor(_OWN_THREADS, "asyncio"))
         loaded, refusal = _usable(config, load)
+        has_just_refused = bool(refusal)
         config = alone(loaded) if is_removed(loaded) else loaded
         former: Config | None = None
         may_replace_id = True
@@ -116,7 +117,9 @@ async def run_node(
             async with AsyncExitStack() as stack:
                 failed_tasks.set({})
                 parts = Parts(config, stack, listeners)
-                reloader = Reloader(parts, partial(load, None), loaded, refusal)
+                reloader = Reloader(
+                    parts, partial(load, None), loaded, refusal, has_just_refused=has_just_refused
+                )
                 clones = CloneWatch(parts, may_replace=may_replace_id)
                 try:
                     await _start(parts, reloader, clones)
@@ -125,13 +128,15 @@ async def run_node(
                         raise
                     refusal = f"configuration not reloaded: {error}"
                     log.error("%s; the node continues as before", refusal)
+                    has_just_refused = True
                     config = loaded = former
                     former = None
                 else:
                     ready(reloader, parts.listeners)
                     await _work(parts, clones.until_replaced, reloader.until_rebuild)
                     may_replace_id &= not clones.has_replaced
-                    refusal = ""
+                    refusal = reloader.error
+                    has_just_refused = False
                     loaded = reloader.loaded
                     former = reloader.applied()
                     config = reloader.next_config()

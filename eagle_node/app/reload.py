@@ -65,17 +65,24 @@ class Reloader:
     """Applies changes of the configuration, and remembers those that need a restart.
 
     ``load`` reads the configuration. It blocks, and raises `UsageError`. ``loaded`` is its latest
-    result, and ``error`` says why a later one is not in use.
+    result, and ``error`` says why a later one is not in use. If this start ``has_just_refused``
+    that one, it is not loaded again at once.
     """
 
     def __init__(
-        self, parts: Parts, load: Callable[[], Config], loaded: Config, error: str = ""
+        self,
+        parts: Parts,
+        load: Callable[[], Config],
+        loaded: Config,
+        error: str,
+        *,
+        has_just_refused: bool,
     ) -> None:
         self._parts = parts
         self._load = load
         self.loaded = loaded
-        self._error = error
-        self._has_just_refused = bool(error)
+        self.error = error
+        self._has_just_refused = has_just_refused
         self._is_removed = is_removed(loaded)
         self._has_reloaded = asyncio.Event()
         self._one_reload = asyncio.Lock()
@@ -115,11 +122,11 @@ class Reloader:
             token_file = parts.config.api_token_file
             token = await start_thread(read_token, token_file) if token_file else None
         except (UsageError, Overloaded) as error:
-            self._error = f"configuration not reloaded: {error}"
-            log.error("%s; the node continues as before", self._error)
-            return self._error
+            self.error = f"configuration not reloaded: {error}"
+            log.error("%s; the node continues as before", self.error)
+            return self.error
         parts.api_token = token
-        self._error = ""
+        self.error = ""
         config = self._resize_cache(config)
         changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
         self._apply(config, changed)
@@ -131,9 +138,9 @@ class Reloader:
             result += f"; {waiting} will change when no pull runs"
         if pending := self._pending():
             result += f"; a restart is needed for {pending}"
-        if self._error:
-            result += f"; {self._error}"
-        log.log(logging.WARNING if pending or self._error else logging.INFO, "%s", result)
+        if self.error:
+            result += f"; {self.error}"
+        log.log(logging.WARNING if pending or self.error else logging.INFO, "%s", result)
         return result
 
     async def until_rebuild(self) -> None:
@@ -178,8 +185,8 @@ class Reloader:
             text = "this host was removed from its cluster; its node serves this host alone"
             remedy = "eagle-node uninstall, or join again with a line of eagle-node token"
             yield warning("cluster", text, remedy)
-        if self._error:
-            yield warning("configuration", self._error, "correct it, and reload again")
+        if self.error:
+            yield warning("configuration", self.error, "correct it, and reload again")
         if pending := self._pending():
             text = f"a restart is needed for {pending}"
             yield warning("configuration", text, "systemctl restart eagle-node")
@@ -194,7 +201,7 @@ class Reloader:
             try:
                 self._parts.cache.space.resize(config.cache_size)
             except NoSpace as error:
-                self._error = f"cache-size is not applied: {error}"
+                self.error = f"cache-size is not applied: {error}"
                 return replace(config, cache_size=self.loaded.cache_size)
         return config
 

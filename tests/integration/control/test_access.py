@@ -119,6 +119,13 @@ async def test_a_cache_size_below_the_pins_holds_up_no_other_change(tmp_path: Pa
         assert status["cache"]["limit_bytes"] == 10**9
         assert "cache-size is not applied: pinned blobs hold" in str(status["problems"])
 
+        write(file, 'cache-size = "1MB"\ndefault-registry = "ghcr.io"')
+        node.process.signal(signal.SIGHUP)
+        await node.until_logged("advertising", count=2)
+        status = await node.api("/v1/status")
+        assert status["cache"]["limit_bytes"] == 10**9
+        assert "cache-size is not applied" in str(status["problems"])
+
         assert (await http.request("POST", f"{url}/unpin", json={})).status == 200
         node.process.signal(signal.SIGHUP)
         status = await node.until_status(lambda now: now["cache"]["limit_bytes"] == 10**6)
