@@ -260,6 +260,8 @@ class ManifestCache:
     cached. Anything else goes to the source; the response or denial is reused for ``tag_ttl_s``. A
     stored manifest is revalidated with HEAD, because pull limits count only GETs. While the source
     is unavailable, takes too long or limits requests, the client's last response is served stale.
+
+    A cache that ``is_for_other_nodes`` is not asked through `or_absent`.
     """
 
     def __init__(
@@ -268,12 +270,14 @@ class ManifestCache:
         store: ManifestStore,
         *,
         tag_ttl_s: float = 0.0,
+        is_for_other_nodes: bool = False,
         clock: Clock = monotonic,
     ) -> None:
         self._source = authorizations.source
         self._store = store
         self.authorizations = authorizations
         self._tag_ttl_s = tag_ttl_s
+        self._is_for_other_nodes = is_for_other_nodes
         self._recent = ExpiringDict[bytes, Manifest | Denied | str](
             _MAX_RECENT, tag_ttl_s, clock=clock, kind=DocumentCache
         )
@@ -521,6 +525,8 @@ class ManifestCache:
         for name in (query.permission(subject), _absence(query)):
             if await self.authorizations.get_stale(name, query.credentials) is not None:
                 return True
+        if self._is_for_other_nodes:
+            return False  # the client's node sends the HEAD
         try:
             await self._source.manifest(
                 replace(query, reference=subject, method="HEAD", accept=MANIFESTS)

@@ -209,6 +209,15 @@ async def test_the_404_for_referrers_is_kept_for_a_client_that_has_their_subject
     assert (await http.get(manifest_url(node, tag))).status == 404
 
 
+async def test_the_404_for_referrers_costs_one_head_for_their_subject(here: Site[Origin]) -> None:
+    """The seeder needs no HEAD of its own, because it serves no stale 404."""
+    subject = digest_of(b"invented")
+    _, node = await here.nodes("seeder", "a", flags=["--tag-ttl=1h"])
+    for _ in range(2):
+        assert (await http.get(manifest_url(node, subject.replace(":", "-")))).status == 404
+    assert sum(each.path.endswith(subject) for each in here.registry.requests) == 1
+
+
 async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(
     here: Site[Origin],
 ) -> None:
