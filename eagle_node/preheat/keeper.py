@@ -186,6 +186,7 @@ class Keeper:
         async with TaskSet() as tasks:
             while True:
                 await self._select()
+                self._schedule_moved()
                 for item in filter(self._is_due, self._items):
                     item.work = tasks.spawn(self._refresh(item), name=f"keep-{item.name}")
                 await ticks.sleep(_TICK_S)
@@ -211,13 +212,18 @@ class Keeper:
             return False
         if monotonic() >= item.due:
             return True
-        return not item.failure and (self._has_moved(item) or not self._is_here(item))
+        return not item.failure and not self._is_here(item)
 
-    def _has_moved(self, item: _Item) -> bool:
-        """Whether a client has seen a new commit. In an outage all clients would ask for it."""
-        if item.commit is None:
-            return False
-        return self._models.has_moved(parse_model(item.name), item.commit)
+    def _schedule_moved(self) -> None:
+        """Refresh the models of which a client has seen a new commit. An outage would need it.
+
+        Until ``--tag-ttl`` has passed, the entry's own request may get the former commit.
+        """
+        for item in self._items:
+            if item.commit is None or item.failure:
+                continue
+            if self._models.has_moved(parse_model(item.name), item.commit):
+                item.due = min(item.due, monotonic() + self._config.tag_ttl)
 
     async def _select(self) -> None:
         """Apply the selectors. While the labels cannot be read, the selection stays."""

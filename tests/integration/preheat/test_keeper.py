@@ -361,11 +361,18 @@ async def test_a_kept_model_is_served_at_a_port_that_serves_nothing_else(tmp_pat
         assert (await http.get(f"{hub.url}/hf/", proxy=port)).status == 403
 
 
-async def test_a_model_follows_a_new_commit_once_a_client_has_seen_it(tmp_path: Path) -> None:
-    """In an outage the branch leads to that commit, so the files of the former one do not help."""
+@pytest.mark.parametrize("ttl", ["0", pytest.param("5", marks=pytest.mark.slow)])
+async def test_a_model_follows_a_new_commit_once_a_client_has_seen_it(
+    tmp_path: Path, ttl: str
+) -> None:
+    """In an outage the branch leads to that commit, so the files of the former one do not help.
+
+    The entry's own request has another cached answer than the client's.
+    """
+    flags = ("--keep=hf://org/model", f"--tag-ttl={ttl}")
     async with running_hub() as hub:
         hub.commit("org/model", {"config.json": b"{}", "a.safetensors": bytes(MIB)})
-        async with eagle_node(tmp_path, "--keep=hf://org/model", "--tag-ttl=0", *hub.flags) as node:
+        async with eagle_node(tmp_path, *flags, *hub.flags) as node:
             await node.until_status(lambda status: states(status) == ["kept"])
             weights = bytes(2 * MIB)
             commit = hub.commit("org/model", {"a.safetensors": weights})
