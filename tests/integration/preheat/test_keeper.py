@@ -19,14 +19,14 @@ from tests.support import MIB, http, write
 from tests.support.certificates import issue
 from tests.support.fleet import change_setting
 from tests.support.hub import TOKEN, running_hub
-from tests.support.images import push, random_image
+from tests.support.images import copy_image, push, random_image
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, refusal
 from tests.support.registry import USER
 from tests.support.site import scripted_site, site
-from tests.support.waiting import until
+from tests.support.waiting import until, until_value
 
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
 ACCEPT = {"Accept": ", ".join(MANIFESTS)}
@@ -250,6 +250,22 @@ async def test_a_reload_or_a_pull_ends_the_wait_of_a_failed_entry(
             await http.get(manifest_url(node, "latest"), headers=ACCEPT)
             for digest in digests:
                 await pull_blob(node, digest)
+        await node.until_status(lambda status: states(status) == ["kept"], timeout=12)
+
+
+@pytest.mark.slow
+async def test_a_push_through_the_node_ends_the_wait_of_a_failed_entry(tmp_path: Path) -> None:
+    """After its fourth failure it would wait for 16 s."""
+    image = random_image(tmp_path / "kept", [MIB])
+    async with site(tmp_path) as here:
+        node = await here.node("a", "--keep", IMAGE, "--tag-ttl=0", f"--default-registry={NAME}")
+        await until_value(
+            here.registry.accesses,
+            lambda seen: sum(each.method == "GET" and each.status == 404 for each in seen) >= 4,
+            timeout=60,
+            interval=0.2,
+        )
+        await copy_image(image.source, f"docker://{node.proxy_address}/{REPOSITORY}:latest")
         await node.until_status(lambda status: states(status) == ["kept"], timeout=12)
 
 
