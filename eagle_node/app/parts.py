@@ -483,9 +483,7 @@ class Parts:
 
     def _new_gateway(self, source: RegistryApi, tag_ttl_s: float) -> RegistryGateway:
         for_others = self._new_authorizations(source)
-        manifests = ManifestCache(
-            for_others, self.manifests, tag_ttl_s=tag_ttl_s, is_for_other_nodes=True
-        )
+        manifests = ManifestCache(for_others, self.manifests, tag_ttl_s=tag_ttl_s)
         return RegistryGateway(
             self.registry.endpoints,
             for_others,

@@ -36,13 +36,7 @@ from eagle_node.registry.authorization import (
 )
 from eagle_node.registry.documents import DocumentQuery, Revocation
 from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
-from eagle_node.registry.responses import (
-    MANIFESTS,
-    BlobPermission,
-    Manifest,
-    accepted,
-    is_same_response,
-)
+from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -249,8 +243,6 @@ It is longer than the default ``--authorization-ttl``.
 """
 _UNKNOWN = digest_of(b"unknown")
 """It stands for the digest of an answer that this node has never had. No permission has it."""
-_REFERRERS_SUFFIXES = ("", ".sig", ".att", ".sbom")
-"""Of the OCI referrers tag schema, and of cosign's signatures, attestations and SBOMs."""
 
 
 class ManifestCache:
@@ -260,8 +252,6 @@ class ManifestCache:
     cached. Anything else goes to the source; the response or denial is reused for ``tag_ttl_s``. A
     stored manifest is revalidated with HEAD, because pull limits count only GETs. While the source
     is unavailable, takes too long or limits requests, the client's last response is served stale.
-
-    A cache that ``is_for_other_nodes`` is not asked through `or_absent`.
     """
 
     def __init__(
@@ -270,14 +260,12 @@ class ManifestCache:
         store: ManifestStore,
         *,
         tag_ttl_s: float = 0.0,
-        is_for_other_nodes: bool = False,
         clock: Clock = monotonic,
     ) -> None:
         self._source = authorizations.source
         self._store = store
         self.authorizations = authorizations
         self._tag_ttl_s = tag_ttl_s
-        self._is_for_other_nodes = is_for_other_nodes
         self._recent = ExpiringDict[bytes, Manifest | Denied | str](
             _MAX_RECENT, tag_ttl_s, clock=clock, kind=DocumentCache
         )
@@ -502,38 +490,14 @@ class ManifestCache:
     async def _is_absence_needed(self, query: Query, denial: Denied, *, is_stored: bool) -> bool:
         """Whether ``denial`` says that a tag or branch does not exist, and an outage needs that.
 
-        Only names that belong to real content count. Any client can invent others, whose 404s
-        would displace permissions. A branch has many documents, so another one may be stored.
+        A branch has many documents, so another one may be stored. The 404s for unknown branches
+        would displace permissions.
         """
         if denial.status != 404 or not _tag_of(query):
             return False
         if isinstance(query, DocumentQuery):
             return query.denies_branch(denial) and (is_stored or await self._knows_branch(query))
-        return is_stored or await self._has_subject(query)
-
-    async def _has_subject(self, query: ManifestQuery) -> bool:
-        """Whether it is a usual tag for referrers of a manifest that this client may read.
-
-        A client that has the manifest already does not ask for it, so this may cost one HEAD.
-        """
-        found = REFERRERS_TAG.fullmatch(query.reference)
-        if found is None or query.reference[found.end(1) :] not in _REFERRERS_SUFFIXES:
-            return False
-        if not self.authorizations.max_stale_s:
-            return False
-        subject = parse_digest(f"sha256:{found[1]}")
-        for name in (query.permission(subject), _absence(query)):
-            if await self.authorizations.get_stale(name, query.credentials) is not None:
-                return True
-        if self._is_for_other_nodes:
-            return False  # the client's node sends the HEAD
-        try:
-            await self._source.manifest(
-                replace(query, reference=subject, method="HEAD", accept=MANIFESTS)
-            )
-        except EagleError:
-            return False
-        return True
+        return is_stored or _is_for_referrers(query)
 
     async def _knows_branch(self, query: DocumentQuery) -> bool:
         return bool(await self._store.tagged(query.repository, _branch_reference(query)))

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-import sqlite3
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -183,13 +182,6 @@ class Node:
         """Stop (unless it has ended) and start again; ports change."""
         await self.terminate()
         await self.start()
-
-    async def stored_permissions(self) -> int:
-        """Restart, which writes all permissions, and count those on the disk."""
-        await self.restart()
-        (path,) = self.directory.rglob("permissions.sqlite")
-        with closing(sqlite3.connect(path)) as connection:
-            return len(connection.execute("SELECT * FROM permission").fetchall())
 
     async def aclose(self) -> None:
         """Stop the process."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -76,15 +78,22 @@ async def test_a_deleted_branch_does_not_come_back_in_an_outage(
 
 async def test_only_the_404_for_a_known_branch_is_stored(tmp_path: Path) -> None:
     """Any client can ask for unknown ones, which would displace the permissions for an outage."""
+
+    async def stored_permissions() -> int:
+        await node.restart()
+        (path,) = node.directory.rglob("permissions.sqlite")
+        with closing(sqlite3.connect(path)) as connection:
+            return len(connection.execute("SELECT * FROM permission").fetchall())
+
     async with mirrors(tmp_path, 1, *BRIEF) as here:
         (node,) = here.nodes
         branches = here.hub.repositories[MODEL].branches
         branches["old"] = branches["main"]
         assert (await http.get(f"{node.proxy_url}{API}/tree/old")).status == 200
-        before = await node.stored_permissions()
+        before = await stored_permissions()
         for number in range(10):
             assert (await http.get(f"{node.proxy_url}{API}/revision/{number}")).status == 404
-        assert await node.stored_permissions() == before
+        assert await stored_permissions() == before
 
         del branches["old"]
         assert (await http.get(f"{node.proxy_url}{API}/treesize/old")).status == 404

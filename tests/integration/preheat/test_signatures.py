@@ -24,7 +24,7 @@ from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, refusal
-from tests.support.site import Site, scripted_site, site
+from tests.support.site import Site, scripted_site
 from tests.support.waiting import until
 
 APP = f"{NAME}/{REPOSITORY}:1"
@@ -161,7 +161,6 @@ async def test_the_404_for_a_signature_ends_when_the_client_sees_or_pushes_one(
     tag = signature_tag(IMAGE)
     node = await here.node("a", "--tag-ttl=0")
     url = manifest_url(node, tag)
-    assert (await http.get(manifest_url(node, "2"))).status == 200
     here.registry.always(tag, Behaviour(status=404))
     assert (await http.get(url)).status == 404
     here.registry.always(tag, Behaviour(status=503))
@@ -171,51 +170,6 @@ async def test_the_404_for_a_signature_ends_when_the_client_sees_or_pushes_one(
     assert (await http.request(method, url)).status == 200
     here.registry.always(tag, Behaviour(status=503))
     assert (await http.get(url)).status == 502
-
-
-async def test_the_404s_for_invented_signatures_are_not_stored(tmp_path: Path) -> None:
-    """Any client can ask for them, and they would displace the permissions for an outage."""
-    async with site(tmp_path) as here:
-        await IMAGE.push(here.registry, REPOSITORY, "1")
-        node = await here.node("a")
-        accept = {"Accept": ", ".join(MANIFESTS)}
-        assert (await http.get(manifest_url(node, "1"), headers=accept)).status == 200
-        before = await node.stored_permissions()
-        real = manifest_url(node, signature_tag(IMAGE))
-        for url in (
-            manifest_url(node, signature_tag(ATTACHMENT)),
-            real.replace(".sig", ".invented"),
-            real.replace(f"/{REPOSITORY}/", "/invented/"),
-        ):
-            assert (await http.get(url)).status == 404
-        assert await node.stored_permissions() == before
-        assert (await http.get(manifest_url(node, signature_tag(IMAGE)))).status == 404
-        assert await node.stored_permissions() == before + 1
-
-
-async def test_the_404_for_referrers_is_kept_for_a_client_that_has_their_subject(
-    here: Site[Origin],
-) -> None:
-    """Docker 29 asks for those of an attestation at each pull, but for the attestation once."""
-    subject = digest_of(INDEX.body)
-    tag = subject.replace(":", "-")
-    seeder, node = await here.nodes("seeder", "a", flags=["--tag-ttl=0"])
-    assert (await http.get(manifest_url(node, tag))).status == 404
-    asked = len(here.registry.requests)
-    assert (await http.get(manifest_url(node, tag))).status == 404
-    assert not any(each.path.endswith(subject) for each in here.registry.requests[asked:])
-    await seeder.terminate()
-    await begin_outage(here.registry, node)
-    assert (await http.get(manifest_url(node, tag))).status == 404
-
-
-async def test_the_404_for_referrers_costs_one_head_for_their_subject(here: Site[Origin]) -> None:
-    """The seeder needs no HEAD of its own, because it serves no stale 404."""
-    subject = digest_of(b"invented")
-    _, node = await here.nodes("seeder", "a", flags=["--tag-ttl=1h"])
-    for _ in range(2):
-        assert (await http.get(manifest_url(node, subject.replace(":", "-")))).status == 404
-    assert sum(each.path.endswith(subject) for each in here.registry.requests) == 1
 
 
 async def test_a_500_for_a_signature_is_a_problem_only_if_a_client_gets_it(
