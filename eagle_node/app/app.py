@@ -221,10 +221,8 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
     shared = None
     if own.cluster is not None and parts.key_file is not None:
-        shared = SettingsSync(
-            config, own.node_id, own.cluster, parts.key_file, reloader.follow_cluster
-        )
-        parts.work["cluster settings"] = shared.run
+        shared = SettingsSync(config, own.node_id, own.cluster, parts.key_file, reloader.reload)
+        parts.work["cluster settings"] = partial(shared.run, skips_copy=reloader.has_just_refused)
     preheater = await start_preheating(parts, shared)
     parts.idle_checks.append(preheater.is_idle)
     if imports is not None:

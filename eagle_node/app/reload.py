@@ -82,7 +82,7 @@ class Reloader:
         self._load = load
         self.loaded = loaded
         self.error = error
-        self._has_just_refused = has_just_refused
+        self.has_just_refused = has_just_refused
         self._is_removed = is_removed(loaded)
         self._has_reloaded = asyncio.Event()
         self._one_reload = asyncio.Lock()
@@ -100,13 +100,6 @@ class Reloader:
                 return await self._reload()
             finally:
                 self._has_reloaded.set()
-
-    async def follow_cluster(self) -> None:
-        """The cluster's settings were read. Reload, unless the node has just refused them."""
-        if self._has_just_refused:
-            self._has_just_refused = False
-        else:
-            await self.reload()
 
     async def _reload(self) -> str:
         parts = self._parts

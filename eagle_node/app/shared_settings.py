@@ -71,8 +71,11 @@ class SettingsSync:
         self.stored = SharedSettings()
         """What the lease store has, as far as this node knows."""
 
-    async def run(self) -> None:
-        """Compare the two until cancelled."""
+    async def run(self, *, skips_copy: bool) -> None:
+        """Compare the two until cancelled. With ``skips_copy`` only changes are reported."""
+        if skips_copy:
+            await self._read_copy()
+            self._has_changed = False
         while True:
             await self._read_copy()
             if (state := self._cluster.state) is not None:

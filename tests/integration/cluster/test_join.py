@@ -403,6 +403,17 @@ async def test_a_node_that_cannot_start_with_a_change_goes_on_without_it(hosts: 
     await pull_blob(node, hosts.site.registry.add_random(MIB))
 
 
+async def test_a_node_that_has_refused_a_change_follows_the_first_setting_of_its_cluster(
+    hosts: Hosts,
+) -> None:
+    node, _ = await hosts.cluster("a", "b")
+    assert not (node.directory / "data" / FILE_NAME).exists()
+    await hosts.run("a", "config", "set", "models-listen", f"127.0.0.1:{node.port('api')}")
+    await node.until_status(lambda status: "not reloaded: cannot listen" in str(status["problems"]))
+    await hosts.run("b", "config", "set", "--cluster", "cache-size", "3GB")
+    await node.until_status(lambda status: status["cache"]["limit_bytes"] == 3 * 10**9)
+
+
 async def test_a_host_that_joins_is_set_up_as_the_first_was(hosts: Hosts) -> None:
     """Any host prints the line that ``init`` has printed."""
     registry = hosts.site.registry.url.removeprefix("http://")
