@@ -47,7 +47,7 @@ from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.shared import SharedSettings
 from eagle_node.config.values import Role
-from eagle_node.download.peers import find_holders
+from eagle_node.download.peers import callable_holders, find_holders
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.hub.files import FileSender, Mismatches
 from eagle_node.hub.mirror import HubMirror
@@ -333,9 +333,9 @@ async def start_seeder(parts: Parts) -> Prefetcher:
     """Start what only a seeder has: its prefetcher, and with BitTorrent its gRPC service."""
     config = parts.config
 
-    async def has_holder(digest: Digest) -> bool:
-        holders = await find_holders(parts.tracker, digest, parts.own.info())
-        whole = (each.peer for each in holders if each.segments is None)
+    async def has_holder(blob: BlobRef) -> bool:
+        holders = await find_holders(parts.tracker, blob.digest, parts.own.info())
+        whole = callable_holders(parts.own, blob, holders)
         return any(parts.own.is_in_zone(each.node_id) for each in whole)
 
     prefetcher = Prefetcher(

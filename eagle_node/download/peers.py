@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from itertools import dropwhile
 from typing import Protocol
 
 from msgspec import Struct
@@ -158,6 +159,21 @@ async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -
             log.debug("%s: its holders are unknown: %s", digest, error)
             break
     return found
+
+
+def callable_holders(own: OwnNode, blob: BlobRef, found: Sequence[Holder]) -> list[PeerAddress]:
+    """Those of ``found`` that may answer a call for all of ``blob``: first those that have it all.
+
+    A seeder that has a part and ranks after this node may have begun to fetch the blob before this
+    node was elected. If it has not, it refuses the call at once.
+    """
+    whole = [each.peer for each in found if each.segments is None]
+    parts = {each.peer.address: each.peer for each in found if each.segments is not None}
+    if not (parts and own.has_elections):
+        return whole
+    seeders = own.owners(blob.owner_key or blob.digest, blob.registry)
+    later = dropwhile(lambda each: not own.is_self(each), seeders)
+    return whole + [parts[each] for each in later if each in parts]
 
 
 async def follow_plan(

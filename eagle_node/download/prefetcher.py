@@ -46,11 +46,11 @@ class Prefetcher:
         scheduler: OriginScheduler,
         metrics: Metrics,
         *,
-        has_holder: Callable[[Digest], Awaitable[bool]],
+        has_holder: Callable[[BlobRef], Awaitable[bool]],
         limit: int,
         clock: Clock = monotonic,
     ) -> None:
-        """``has_holder`` tells whether another node has a blob, which then is not fetched."""
+        """``has_holder`` tells whether another node has or fetches a blob, which is left out."""
         self._limit = limit
         self._manager = manager
         self._metrics = metrics
@@ -106,11 +106,7 @@ class Prefetcher:
             await self._scheduler.idle()
             await self._manager.cache.wait_for_external(blob.digest)
             request = await self._manager.request(blob, credentials, may_use_peers=False)
-            if (
-                not self._is_open(blob)
-                or await self._has_holder(blob.digest)
-                or not self._is_open(blob)
-            ):
+            if not self._is_open(blob) or await self._has_holder(blob) or not self._is_open(blob):
                 self.requested(blob.digest)
                 return
             self._metrics.prefetches.labels("started").inc()

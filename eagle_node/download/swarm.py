@@ -20,7 +20,7 @@ from eagle_node.common.text import is_signed
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.overlaps import Overlaps
-from eagle_node.download.peers import BlobRoles, Peers, find_holders
+from eagle_node.download.peers import BlobRoles, Peers, callable_holders, find_holders
 from eagle_node.download.sources import Kind, NotShared, Source, Sources
 from eagle_node.peer.health import BACK_OFF_S
 from eagle_node.peer.protocol import Header, Root
@@ -80,7 +80,7 @@ class Swarm:
     # Holders
 
     def add_holders(self, holders: Sequence[PeerAddress]) -> None:
-        """These nodes have the whole blob, so they can be called; and so can its replicas."""
+        """These nodes have or fetch the whole blob, so they can be called; so can its replicas."""
         replicas = self.peers.replicas_of(self.request.blob)
         self.sources.add_holders(self._permitted(holders), replicas)
 
@@ -96,7 +96,10 @@ class Swarm:
 
     async def look_up_holders(self) -> None:
         """`add_holders` with those that a tracker names. A seeder takes only those of its zone."""
-        whole = [each.peer for each in await self._find_holders() if each.segments is None]
+        found = await self._find_holders()
+        if self.download.received or not self.request.is_whole:
+            found = [each for each in found if each.segments is None]
+        whole = callable_holders(self.peers.own_node, self.request.blob, found)
         near = [each for each in whole if self.peers.own_node.is_in_zone(each.node_id)]
         self.has_skipped_holders = near != whole and self._has_origin and self.sources.is_own_turn
         self.add_holders(near if self.has_skipped_holders else whole)

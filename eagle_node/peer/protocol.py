@@ -19,8 +19,8 @@ last line. Unknown fields and unknown replies are skipped.
     ProbeCall        a Timing for each range
     NearestZoneCall  NearestZone; it asks a tracker
 
-Every node answers a `FetchCall` for the blobs that it has whole, and a `SeedCall` if it runs
-BitTorrent.
+Every node answers a `FetchCall` for the blobs that it has whole or is fetching whole from their
+origin, and a `SeedCall` if it runs BitTorrent.
 
 **Transfers** carry the bytes, from any node to any other. After the preface the receiver sends
 requests. The sender answers each in order with frames: a `Frame` byte, a length of 32 bits, and so
@@ -165,7 +165,8 @@ class FetchCall(Call, frozen=True, kw_only=True):
     accepts_untrusted: bool = False
     """The caller serves no byte before the digest. So it takes roots of untrusted bytes too."""
     only_cached: bool = False
-    """The node is asked as a holder: it answers only if it has the whole blob."""
+    """The node is asked as a holder: it answers only if it has the whole blob, or fetches it whole
+    from the origin anyway."""
     may_wait: bool = True
     """With ``only_cached``: it first waits for a small blob that is on its way to it.
 
@@ -347,7 +348,7 @@ class Verdict(Reply, frozen=True, kw_only=True):
 
 @from_anybody("holders", "may_wait")
 class Referral(Reply, frozen=True, kw_only=True):
-    """These nodes have the whole blob. The seeder lacks it, or has just sent it to their zone."""
+    """These nodes have or fetch the blob. The seeder lacks it, or has sent it to their zone."""
 
     holders: Peers
     may_wait: bool = True

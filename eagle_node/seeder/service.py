@@ -30,7 +30,7 @@ from eagle_node.download.download import BlobRequest, Download
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.peers import find_holders
+from eagle_node.download.peers import callable_holders, find_holders
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.sources import MAX_HOLDERS
 from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S
@@ -67,7 +67,7 @@ from eagle_node.registry.files import SmallFile
 from eagle_node.registry.names import BadName, BlobRef, parse_reference
 from eagle_node.registry.responses import Manifest
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import PeerAddress, address_of
+from eagle_node.tracker.messages import Holder, PeerAddress, address_of
 
 log = logging.getLogger(__name__)
 _BODY_COPIES = 3
@@ -218,10 +218,10 @@ class RootService:
         if call.only_cached and call.may_wait and not self._manager.has_copy_for(request):
             await self._wait_for_small_blob(blob.digest)
         is_cached = self._manager.has_copy_for(request)
-        if not is_cached:
+        if not (is_cached or (call.only_cached and self._fetches_from_origin(request))):
             if call.only_cached or self._prefetcher is None:
                 raise Unavailable(f"it does not have {blob.digest} from that registry")
-            if call.accepts_referral and (holders := await self._holders(call, is_imported)):
+            if call.accepts_referral and (holders := await self._holders(call, blob, is_imported)):
                 self._prefetcher.requested(blob.digest)  # a holder repairs its own copy
                 yield Referral(holders=holders, may_wait=False)
                 return
@@ -242,6 +242,20 @@ class RootService:
             async with aclosing(answer) as replies:
                 async for reply in replies:
                     yield reply
+
+    def _fetches_from_origin(self, request: BlobRequest) -> bool:
+        """Whether the whole blob is on its way into the cache from the request's origin.
+
+        Such a download waits for no other node, so a caller may wait for it.
+        """
+        return any(
+            each.digest == request.blob.digest
+            and each.first.origins[0] in request.origins
+            and each.gets_from_origin(None)
+            and each.file is not None
+            and not each.file.window.is_sliding
+            for each in self._manager.downloads.running()
+        )
 
     async def _open(self, call: FetchCall, request: BlobRequest) -> OpenBlob:
         """The call waits for a download that has no size yet, which may be waiting for it."""
@@ -308,8 +322,10 @@ class RootService:
         """The calls of a wave share one read, and so one thread."""
         return await self._reads.run(file, partial(_read_whole, file))
 
-    async def _holders(self, call: FetchCall, is_imported: bool) -> tuple[PeerAddress, ...]:
-        """The nodes that have the whole blob, unless the origin sends the call's bytes anyway.
+    async def _holders(
+        self, call: FetchCall, blob: BlobRef, is_imported: bool
+    ) -> tuple[PeerAddress, ...]:
+        """The nodes that have or fetch the whole blob, unless the origin sends the bytes anyway.
 
         A download from other nodes is no reason to wait: its parent may be the caller.
         """
@@ -321,30 +337,34 @@ class RootService:
             return ()
         own = self._own_node
         is_whole = call.start == 0 and call.stop is None
-        whole = await (self._shared_look_up(call) if is_whole else self._whole_holders(call))
+        whole = await (self._shared_look_up(call, blob) if is_whole else self._whole_holders(call))
         if has_origin:  # it is nearer than a third zone
             near = (None, call.node.zone, own.info().zone)
             whole = [each for each in whole if own.zone_of(each.node_id) in near]
         return _first_holders(whole)
 
-    async def _shared_look_up(self, call: FetchCall) -> list[PeerAddress]:
-        """As `_whole_holders`. The calls of a wave learn from one look-up that a blob is cold.
+    async def _shared_look_up(self, call: FetchCall, blob: BlobRef) -> list[PeerAddress]:
+        """The `callable_holders`. The calls of a wave learn from one look-up that a blob is cold.
 
         If it has holders, each caller needs a look-up of its own, which names the nearest.
         """
 
         async def look_up() -> _LookUp:
-            return _LookUp(call, await self._whole_holders(call))
+            found = await self._find_holders(call)
+            return _LookUp(call, callable_holders(self._own_node, blob, found))
 
         first = await self._look_ups.run((call.blob.digest, call.node.group), look_up)
         if first.call is call or not first.holders:
             return first.holders
-        return await self._whole_holders(call)
+        return (await look_up()).holders
 
     async def _whole_holders(self, call: FetchCall) -> list[PeerAddress]:
+        return [each.peer for each in await self._find_holders(call) if each.segments is None]
+
+    async def _find_holders(self, call: FetchCall) -> list[Holder]:
         found = await find_holders(self._tracker, call.blob.digest, call.node)
-        whole = (each.peer for each in found if each.segments is None)
-        return list(filter(self._own_node.info().may_dial, whole))
+        may_dial = self._own_node.info().may_dial
+        return [each for each in found if may_dial(each.peer)]
 
     def _header(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Header:
         return Header(

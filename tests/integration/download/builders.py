@@ -255,6 +255,9 @@ class ScriptedTracker(TrackerClient):
     def add_holders(self, *nodes: LocalNode) -> None:
         self.known_holders += [Holder(peer=each.peer) for each in nodes]
 
+    def add_partial_holders(self, *nodes: LocalNode) -> None:
+        self.known_holders += [Holder(peer=each.peer, segments=b"\x01") for each in nodes]
+
     async def _request_plan(self, url: str, request: PlanRequest, failed: Collection[str]) -> Plan:
         """In place of the HTTP call, so the client still checks the peers of a plan."""
         self.requests.append(request)
@@ -541,7 +544,7 @@ class LocalNode:
             timeouts=Timeouts(options.timeout_s, options.election_s),
         )
 
-    async def _has_holder(self, digest: Digest) -> bool:
+    async def _has_holder(self, blob: BlobRef) -> bool:
         return bool(self.tracker.known_holders)
 
     async def _serve(self) -> None:

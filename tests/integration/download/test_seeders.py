@@ -360,6 +360,60 @@ async def test_a_seeder_that_lacks_a_blob_refers_to_its_holders(
     assert [from_origin(each) for each in (seeder, empty, child)] == [0, 0, 0]
 
 
+@pytest.mark.parametrize("reader", ["new seeder", "child"])
+async def test_a_blob_that_a_seeder_is_fetching_is_not_fetched_again_by_a_new_one(
+    nodes: Nodes, reader: str
+) -> None:
+    former = await nodes.start()
+    source = former.origins.add(DATA, hold_at=MIB)
+    first = nodes.start_reading(former, BLOB)
+    await former.until_received(BLOB, MIB)
+    new = await cold(nodes, has_elections=True)
+    last = await cold(nodes)
+    new.use_seeders(new, former, last)
+    new.tracker.add_partial_holders(last, former)
+    node = new if reader == "new seeder" else await cold(nodes, new, former)
+    second = nodes.start_reading(node, BLOB)
+    await node.until_received(BLOB, MIB)
+    source.may_send.set()
+    assert (await first, await second) == (DATA, DATA)
+    assert [from_origin(each) for each in (former, new, node)] == [SIZE, 0, 0]
+    assert not last.calls
+
+
+async def test_a_seeder_waits_for_no_part_that_comes_from_another_node(nodes: Nodes) -> None:
+    """Of the nodes with a part, only the seeders that rank after it are asked at all."""
+    earlier = await cold(nodes, hold_at=MIB)
+    later = await cold(nodes, earlier)
+    other = await cold(nodes, earlier)
+    for each in (later, other):
+        nodes.start_reading(each, BLOB)
+        await each.until_received(BLOB, MIB)
+    seeder = await cold(nodes, has_elections=True)
+    seeder.use_seeders(earlier, seeder, later)
+    seeder.tracker.add_partial_holders(earlier, other, later)
+    child = await cold(nodes, seeder)
+    assert await child.read(BLOB) == DATA
+    assert from_origin(seeder) == SIZE
+    assert [call.only_cached for call in later.calls] == [True]
+    assert not any(call.only_cached for call in (*earlier.calls, *other.calls))
+
+
+async def test_a_new_seeder_fetches_the_rest_if_the_former_one_dies(nodes: Nodes) -> None:
+    former = await cold(nodes, hold_at=MIB)
+    nodes.start_reading(former, BLOB)
+    await former.until_received(BLOB, MIB)
+    new = await cold(nodes, has_elections=True)
+    new.use_seeders(new, former)
+    new.tracker.add_partial_holders(former)
+    child = await cold(nodes, new, former)
+    reading = nodes.start_reading(child, BLOB)
+    await child.until_received(BLOB, MIB)
+    await former.close_port()
+    assert await reading == DATA
+    assert (from_origin(new), from_origin(child)) == (SIZE - MIB, 0)
+
+
 async def test_the_seeder_fetches_a_blob_that_no_holder_sends(nodes: Nodes) -> None:
     seeder = await cold(nodes)
     seeder.tracker.add_holders(await cold(nodes))
