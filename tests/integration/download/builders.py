@@ -432,6 +432,11 @@ class LocalNode:
     def uploaded(self) -> int:
         return total(self.metrics.peer_upload_bytes)
 
+    async def assert_uploaded(self, count: int) -> None:
+        """A sender counts a batch after sending it, so its receiver may be done before."""
+        await until(lambda: self.uploaded >= count)
+        assert self.uploaded == count
+
     # As a client
 
     async def open(

@@ -381,7 +381,8 @@ async def test_a_fallback_that_joins_again_behind_its_child_is_left(nodes: Nodes
     await running.client.plan(PlanRequest(node=lacking.own.info(), digest=BLOB.digest, size=SIZE))
     readings.append(nodes.start_reading(last, BLOB))
     await last.until_received(BLOB, MIB)
-    assert (lacking.transfers, first.uploaded) == (1, MIB)
+    await first.assert_uploaded(MIB)
+    assert lacking.transfers == 1
 
     # It announces a copy from another registry, and then asks for a plan for its running download.
     whole = HeldBlob(digest=BLOB.digest, size=SIZE)

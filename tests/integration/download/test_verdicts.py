@@ -298,7 +298,8 @@ async def test_a_stream_goes_on_when_the_cache_fills_up(nodes: Nodes) -> None:
     async with child.cache.space.temporary_file(len(DATA)):
         assert await child.read(BLOB) == DATA
     assert BLOB.digest not in child.cache
-    assert (len(seeder.calls), seeder.uploaded) == (1, len(DATA))
+    await seeder.assert_uploaded(len(DATA))
+    assert len(seeder.calls) == 1
 
 
 @pytest.mark.parametrize("trust", [Trust.KEY, Trust.NONE])
@@ -356,5 +357,4 @@ async def test_a_stream_does_not_wait_for_what_a_range_has_fetched(nodes: Nodes)
             await fill(file, data, ByteRange(6 * MIB, 8 * MIB))
             await fill(file, data, ByteRange(MIB, 2 * MIB))
             assert await asyncio.wait_for(whole, 20) == data
-    await until(lambda: seeder.uploaded >= 4 * MIB)  # it counts a batch after sending it
-    assert seeder.uploaded == 4 * MIB
+    await seeder.assert_uploaded(4 * MIB)

@@ -149,7 +149,8 @@ async def test_the_seeders_window_keeps_up_with_a_parent_that_has_the_blob_from_
     host.tracker.set_plan([parent])
     stop_ticks(seeder)
     await assert_arrives(host)
-    assert (parent.uploaded, seeder.uploaded) == (SIZE, 0)
+    await parent.assert_uploaded(SIZE)
+    assert seeder.uploaded == 0
 
 
 @pytest.mark.parametrize("transfers", ["spans"])
