@@ -47,7 +47,7 @@ from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.shared import SharedSettings
 from eagle_node.config.values import Role
-from eagle_node.download.peers import callable_holders, find_holders
+from eagle_node.download.peers import has_holder_in_zone
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.hub.files import FileSender, Mismatches
 from eagle_node.hub.mirror import HubMirror
@@ -332,12 +332,7 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
 async def start_seeder(parts: Parts) -> Prefetcher:
     """Start what only a seeder has: its prefetcher, and with BitTorrent its gRPC service."""
     config = parts.config
-
-    async def has_holder(blob: BlobRef) -> bool:
-        holders = await find_holders(parts.tracker, blob.digest, parts.own.info())
-        whole = callable_holders(parts.own, blob, holders)
-        return any(parts.own.is_in_zone(each.node_id) for each in whole)
-
+    has_holder = partial(has_holder_in_zone, parts.tracker, parts.own)
     prefetcher = Prefetcher(
         parts.manager, parts.scheduler, parts.metrics, has_holder=has_holder, limit=config.prefetch
     )

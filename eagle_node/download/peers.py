@@ -176,6 +176,12 @@ def callable_holders(own: OwnNode, blob: BlobRef, found: Sequence[Holder]) -> li
     return whole + [parts[each] for each in later if each in parts]
 
 
+async def has_holder_in_zone(tracker: TrackerClient, own: OwnNode, blob: BlobRef) -> bool:
+    """Whether one of the `callable_holders` of ``blob`` is in this node's zone."""
+    found = await find_holders(tracker, blob.digest, own.info())
+    return any(own.is_in_zone(each.node_id) for each in callable_holders(own, blob, found))
+
+
 async def follow_plan(
     peers: Peers, file: BlobFile, sources: Sources, choice: Choice, changed: Signal
 ) -> None:

@@ -34,7 +34,7 @@ from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.peers import Peers, Torrents
+from eagle_node.download.peers import Peers, Torrents, has_holder_in_zone
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.reader import BlobReader
 from eagle_node.download.sources import Timeouts
@@ -389,7 +389,7 @@ class LocalNode:
             self.manager,
             self.scheduler,
             self.metrics,
-            has_holder=self._has_holder,
+            has_holder=partial(has_holder_in_zone, tracker, self.own),
             limit=options.prefetch_limit,
             clock=options.clock,
         )
@@ -548,9 +548,6 @@ class LocalNode:
             torrents=options.torrents,
             timeouts=Timeouts(options.timeout_s, options.election_s),
         )
-
-    async def _has_holder(self, blob: BlobRef) -> bool:
-        return bool(self.tracker.known_holders)
 
     async def _serve(self) -> None:
         listener = self._listener

@@ -154,6 +154,21 @@ async def test_a_blob_that_this_or_another_node_has_causes_no_request(nodes: Nod
     assert seeder.node.origins.fetched == seeder.node.origins.checked == []
 
 
+async def test_a_blob_that_a_former_seeder_fetches_is_not_prefetched(nodes: Nodes) -> None:
+    """The part of a node that is no seeder does not count."""
+    seeder = await start(nodes, has_elections=True)
+    former = await nodes.start()
+    seeder.node.use_seeders(seeder.node, former)
+    seeder.node.tracker.add_partial_holders(former)
+    seeder.note(0)
+    await until(lambda: seeder.node.tracker.look_ups)
+    seeder.node.tracker.known_holders.clear()
+    seeder.node.tracker.add_partial_holders(await nodes.start())
+    seeder.note(1)
+    await seeder.until_cached(1)
+    assert seeder.sources[0].opened == []
+
+
 async def test_a_denied_prefetch_gives_no_permission_and_blocks_no_client(nodes: Nodes) -> None:
     seeder = await start(nodes)
     seeder.note(0, who=WRONG)

@@ -16,7 +16,14 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import FetchCall, Frame, Heartbeat, Referral, Reply, Root, Roots
 from eagle_node.peer.server import Caller, Replies
-from tests.integration.download.builders import RIGHT, WRONG, LocalNode, Nodes, blob_of
+from tests.integration.download.builders import (
+    OTHER_REPOSITORY,
+    RIGHT,
+    WRONG,
+    LocalNode,
+    Nodes,
+    blob_of,
+)
 from tests.integration.download.peers import (
     Unknown,
     after_header,
@@ -399,19 +406,41 @@ async def test_a_seeder_waits_for_no_part_that_comes_from_another_node(nodes: No
     assert not any(call.only_cached for call in (*earlier.calls, *other.calls))
 
 
-async def test_a_new_seeder_fetches_the_rest_if_the_former_one_dies(nodes: Nodes) -> None:
+async def after_election(nodes: Nodes, **options: Any) -> tuple[LocalNode, LocalNode, LocalNode]:
+    """A former seeder whose origin stalls after the first MiB, the new seeder, and a child."""
     former = await cold(nodes, hold_at=MIB)
     nodes.start_reading(former, BLOB)
     await former.until_received(BLOB, MIB)
     new = await cold(nodes, has_elections=True)
     new.use_seeders(new, former)
     new.tracker.add_partial_holders(former)
-    child = await cold(nodes, new, former)
+    return former, new, await cold(nodes, new, former, **options)
+
+
+async def test_a_new_seeder_fetches_the_rest_if_the_former_one_dies(nodes: Nodes) -> None:
+    former, new, child = await after_election(nodes)
     reading = nodes.start_reading(child, BLOB)
     await child.until_received(BLOB, MIB)
     await former.close_port()
     assert await reading == DATA
     assert (from_origin(new), from_origin(child)) == (SIZE - MIB, 0)
+
+
+async def test_a_new_seeder_fetches_the_rest_if_the_former_ones_origin_stalls(nodes: Nodes) -> None:
+    former, new, child = await after_election(nodes, timeout_s=HASTY_S)
+    assert await child.read(BLOB) == DATA
+    assert former.calls[0].only_cached
+    assert from_origin(new) >= SIZE - MIB
+
+
+async def test_a_former_seeder_sends_its_part_only_to_clients_of_its_origin(nodes: Nodes) -> None:
+    former, _, child = await after_election(nodes)
+    with pytest.raises(Denied):
+        await child.read(BLOB, who=WRONG)
+    with pytest.raises(Denied):
+        await child.read(blob_of(DATA, OTHER_REPOSITORY))
+    assert sum(call.only_cached for call in former.calls) == 2
+    assert (former.uploaded, former.origins.fetched) == (0, [RIGHT])
 
 
 async def test_the_seeder_fetches_a_blob_that_no_holder_sends(nodes: Nodes) -> None:
