@@ -72,7 +72,10 @@ class SettingsSync:
         """What the lease store has, as far as this node knows."""
 
     async def run(self, *, skips_copy: bool) -> None:
-        """Compare the two until cancelled. With ``skips_copy`` only changes are reported."""
+        """Compare the copy with the lease store until cancelled.
+
+        With ``skips_copy``, ``on_change`` is not awaited for the copy as it is at the start.
+        """
         if skips_copy:
             await self._read_copy()
             self._has_changed = False
