@@ -30,7 +30,7 @@ from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts, retry_write
-from eagle_node.app.reload import Reloader, alone, check_usable, is_removed
+from eagle_node.app.reload import Refusal, Reloader, alone, check_usable, is_removed, with_rebuilt
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.catalog.service import ImportService
 from eagle_node.common import yamux
@@ -109,7 +109,7 @@ async def run_node(
         shrink_tls_buffers()
         asyncio.get_running_loop().set_default_executor(started_executor(_OWN_THREADS, "asyncio"))
         loaded, refusal = _usable(config, load)
-        has_just_refused = bool(refusal)
+        reload_error = ""
         config = alone(loaded) if is_removed(loaded) else loaded
         former: Config | None = None
         may_replace_id = True
@@ -117,33 +117,33 @@ async def run_node(
             async with AsyncExitStack() as stack:
                 failed_tasks.set({})
                 parts = Parts(config, stack, listeners)
-                reloader = Reloader(
-                    parts, partial(load, None), loaded, refusal, has_just_refused=has_just_refused
-                )
+                reloader = Reloader(parts, partial(load, None), loaded, reload_error, refusal)
                 clones = CloneWatch(parts, may_replace=may_replace_id)
                 try:
                     await _start(parts, reloader, clones)
                 except (StartError, UsageError) as error:
                     if former is None:
                         raise
-                    refusal = f"configuration not reloaded: {error}"
-                    log.error("%s; the node continues as before", refusal)
-                    has_just_refused = True
-                    config = loaded = former
+                    refusal = Refusal(loaded, f"configuration not reloaded: {error}")
+                    log.error("%s; the node continues as before", refusal.reason)
+                    loaded = with_rebuilt(loaded, former)
+                    config = former
                     former = None
                 else:
                     ready(reloader, parts.listeners)
                     await _work(parts, clones.until_replaced, reloader.until_rebuild)
                     may_replace_id &= not clones.has_replaced
-                    refusal = reloader.error
-                    has_just_refused = False
+                    reload_error = reloader.error
+                    refusal = reloader.refusal
                     loaded = reloader.loaded
                     former = reloader.applied()
                     config = reloader.next_config()
                 listeners = _kept_listeners(parts, config)
 
 
-def _usable(config: Config, load: Callable[[SharedSettings], Config]) -> tuple[Config, str]:
+def _usable(
+    config: Config, load: Callable[[SharedSettings], Config]
+) -> tuple[Config, Refusal | None]:
     """``config``, or that of this host alone and the reason. Raises `UsageError`.
 
     A later release may set something for the cluster that would keep this node from starting.
@@ -153,8 +153,8 @@ def _usable(config: Config, load: Callable[[SharedSettings], Config]) -> tuple[C
     except UsageError as error:
         own = load(SharedSettings())
         check_usable(own)
-        return own, f"the cluster's settings are ignored: {error}"
-    return config, ""
+        return own, Refusal(config, f"some of the cluster's settings are ignored: {error}")
+    return config, None
 
 
 async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
@@ -221,8 +221,9 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
     shared = None
     if own.cluster is not None and parts.key_file is not None:
-        shared = SettingsSync(config, own.node_id, own.cluster, parts.key_file, reloader.reload)
-        parts.work["cluster settings"] = partial(shared.run, skips_copy=reloader.has_just_refused)
+        follow = partial(reloader.reload, retries_refused=False)
+        shared = SettingsSync(config, own.node_id, own.cluster, parts.key_file, follow)
+        parts.work["cluster settings"] = shared.run
     preheater = await start_preheating(parts, shared)
     parts.idle_checks.append(preheater.is_idle)
     if imports is not None:

@@ -12,6 +12,8 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
+from msgspec import Struct
+
 from eagle_node.api.server import read_token
 from eagle_node.app.identity import stored_node_id
 from eagle_node.app.parts import Parts
@@ -61,12 +63,18 @@ def alone(config: Config) -> Config:
     return replace(config, in_cluster=False, roles=frozenset(Role), elected=frozenset())
 
 
+class Refusal(Struct, frozen=True):
+    """The node cannot start with the options of ``config`` that are `REBUILT`."""
+
+    config: Config
+    reason: str
+
+
 class Reloader:
     """Applies changes of the configuration, and remembers those that need a restart.
 
     ``load`` reads the configuration. It blocks, and raises `UsageError`. ``loaded`` is its latest
-    result, and ``error`` says why a later one is not in use. If this start ``has_just_refused``
-    that one, it is not loaded again at once.
+    result, without the options of ``refusal``. ``error`` is that of the latest reload.
     """
 
     def __init__(
@@ -75,14 +83,13 @@ class Reloader:
         load: Callable[[], Config],
         loaded: Config,
         error: str,
-        *,
-        has_just_refused: bool,
+        refusal: Refusal | None,
     ) -> None:
         self._parts = parts
         self._load = load
         self.loaded = loaded
         self.error = error
-        self.has_just_refused = has_just_refused
+        self.refusal = refusal
         self._is_removed = is_removed(loaded)
         self._has_reloaded = asyncio.Event()
         self._one_reload = asyncio.Lock()
@@ -90,18 +97,19 @@ class Reloader:
         self.on_reload: list[Callable[[], None]] = []
         """Called after each reload of a valid configuration."""
 
-    async def reload(self) -> str:
+    async def reload(self, *, retries_refused: bool = True) -> str:
         """Reload; returns the result in one line. An invalid configuration changes nothing.
 
         A setting that was changed through the API stays, unless the file changes it too.
+        Without ``retries_refused``, the options of `refusal` are left out until one changes.
         """
         async with self._one_reload:
             try:
-                return await self._reload()
+                return await self._reload(retries_refused=retries_refused)
             finally:
                 self._has_reloaded.set()
 
-    async def _reload(self) -> str:
+    async def _reload(self, *, retries_refused: bool) -> str:
         parts = self._parts
         if parts.key_file is not None:
             await parts.key_file.reload()
@@ -111,6 +119,9 @@ class Reloader:
             if config.data_dir != parts.config.data_dir:
                 # The new directory lacks the cluster's settings, so all waits for the restart.
                 config = replace(self.loaded, data_dir=config.data_dir)
+            is_refused = not retries_refused and self._is_refused(config)
+            if is_refused:
+                config = with_rebuilt(config, self.loaded)
             check_usable(config)
             token_file = parts.config.api_token_file
             token = await start_thread(read_token, token_file) if token_file else None
@@ -120,6 +131,8 @@ class Reloader:
             return self.error
         parts.api_token = token
         self.error = ""
+        if not is_refused:
+            self.refusal = None
         config = self._resize_cache(config)
         changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
         self._apply(config, changed)
@@ -169,7 +182,7 @@ class Reloader:
 
     def next_config(self) -> Config:
         """The same with the changes that wait for the node to be built again."""
-        config = _with(self.applied(), self.loaded, (*REBUILT, "other-registries"))
+        config = with_rebuilt(self.applied(), self.loaded)
         return alone(config) if self._is_removed else config
 
     def problems(self) -> Iterator[Finding]:
@@ -178,6 +191,8 @@ class Reloader:
             text = "this host was removed from its cluster; its node serves this host alone"
             remedy = "eagle-node uninstall, or join again with a line of eagle-node token"
             yield warning("cluster", text, remedy)
+        if self.refusal is not None:
+            yield warning("configuration", self.refusal.reason, "correct it, and reload again")
         if self.error:
             yield warning("configuration", self.error, "correct it, and reload again")
         if pending := self._pending():
@@ -187,6 +202,11 @@ class Reloader:
         if is_late and (waiting := self._waiting()):
             text = f"{waiting} will change when no pull runs, but this node is always busy"
             yield warning("configuration", text, "systemctl restart eagle-node")
+
+    def _is_refused(self, config: Config) -> bool:
+        if self.refusal is None:
+            return False
+        return not any(name in REBUILT for name in differences(self.refusal.config, config))
 
     def _resize_cache(self, config: Config) -> Config:
         """Returns ``config`` with the size that holds. The next reload retries a refused one."""
@@ -219,6 +239,11 @@ class Reloader:
     def _pending(self) -> str:
         names = differences(self._parts.config, self.loaded)
         return ", ".join(name for name in names if name not in (*RELOADABLE, *REBUILT))
+
+
+def with_rebuilt(old: Config, new: Config) -> Config:
+    """``old`` with the options of ``new`` that are `REBUILT`."""
+    return _with(old, new, (*REBUILT, "other-registries"))
 
 
 def _with(old: Config, new: Config, names: Iterable[str]) -> Config:

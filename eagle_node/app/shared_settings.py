@@ -71,14 +71,8 @@ class SettingsSync:
         self.stored = SharedSettings()
         """What the lease store has, as far as this node knows."""
 
-    async def run(self, *, skips_copy: bool) -> None:
-        """Compare the copy with the lease store until cancelled.
-
-        With ``skips_copy``, ``on_change`` is not awaited for the copy as it is at the start.
-        """
-        if skips_copy:
-            await self._read_copy()
-            self._has_changed = False
+    async def run(self) -> None:
+        """Compare the copy with the lease store until cancelled."""
         while True:
             await self._read_copy()
             if (state := self._cluster.state) is not None:

@@ -414,6 +414,29 @@ async def test_a_node_that_has_refused_a_change_follows_the_first_setting_of_its
     await node.until_status(lambda status: status["cache"]["limit_bytes"] == 3 * 10**9)
 
 
+async def test_a_node_follows_a_setting_that_its_host_makes_during_a_failing_start(
+    hosts: Hosts,
+) -> None:
+    node, _ = await hosts.cluster("a", "b")
+    await hosts.run("a", "config", "set", "models-listen", f"127.0.0.1:{node.port('api')}")
+    await node.until_logged("the node starts again")
+    write_settings(node.directory / "data", SharedSettings().changed(options={"cache-size": "3GB"}))
+    await node.until_logged("advertising", count=2)
+    status = await node.until_status(lambda status: status["cache"]["limit_bytes"] == 3 * 10**9)
+    assert "not reloaded: cannot listen" in str(status["problems"])
+
+
+async def test_a_node_that_has_refused_a_change_leaves_when_it_is_removed(hosts: Hosts) -> None:
+    node, _ = await hosts.cluster("a", "b")
+    await hosts.run("a", "config", "set", "models-listen", f"127.0.0.1:{node.port('api')}")
+    await node.until_status(lambda status: "not reloaded: cannot listen" in str(status["problems"]))
+    await hosts.run("b", "remove", "a")
+    await node.until_logged("advertising", count=3)
+    latest_start = node.log().rpartition(" starts on ")[2]
+    assert "roles: peer, proxy, seeder, tracker" in latest_start
+    assert "not reloaded: cannot listen" in str((await node.status())["problems"])
+
+
 async def test_a_host_that_joins_is_set_up_as_the_first_was(hosts: Hosts) -> None:
     """Any host prints the line that ``init`` has printed."""
     registry = hosts.site.registry.url.removeprefix("http://")
