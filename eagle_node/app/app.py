@@ -113,6 +113,7 @@ async def run_node(
         config = alone(loaded) if is_removed(loaded) else loaded
         former: Config | None = None
         may_replace_id = True
+        is_rebuilt = False
         while True:
             async with AsyncExitStack() as stack:
                 failed_tasks.set({})
@@ -131,7 +132,10 @@ async def run_node(
                     former = None
                 else:
                     ready(reloader, parts.listeners)
+                    if is_rebuilt:  # a SIGHUP may have reached the former node after its end
+                        parts.work["reload"] = reloader.follow
                     await _work(parts, clones.until_replaced, reloader.until_rebuild)
+                    is_rebuilt = True
                     may_replace_id &= not clones.has_replaced
                     reload_error = reloader.error
                     refusal = reloader.refusal
@@ -221,8 +225,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
     shared = None
     if own.cluster is not None and parts.key_file is not None:
-        follow = partial(reloader.reload, retries_refused=False)
-        shared = SettingsSync(config, own.node_id, own.cluster, parts.key_file, follow)
+        shared = SettingsSync(config, own.node_id, own.cluster, parts.key_file, reloader.follow)
         parts.work["cluster settings"] = shared.run
     preheater = await start_preheating(parts, shared)
     parts.idle_checks.append(preheater.is_idle)

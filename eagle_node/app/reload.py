@@ -109,6 +109,10 @@ class Reloader:
             finally:
                 self._has_reloaded.set()
 
+    async def follow(self) -> None:
+        """A `reload` that no user has asked for. It does not retry a start that has failed."""
+        await self.reload(retries_refused=False)
+
     async def _reload(self, *, retries_refused: bool) -> str:
         parts = self._parts
         if parts.key_file is not None:

@@ -437,6 +437,16 @@ async def test_a_node_that_has_refused_a_change_leaves_when_it_is_removed(hosts:
     assert "not reloaded: cannot listen" in str((await node.status())["problems"])
 
 
+async def test_a_reload_counts_while_the_node_starts_again(hosts: Hosts) -> None:
+    node, _ = await hosts.cluster("a", "b")
+    await hosts.run("a", "config", "set", "default-registry", "ghcr.io")
+    await node.until_logged("the node starts again")
+    write(hosts.config("a").with_name("conf.d") / "size.toml", 'cache-size = "3GB"')
+    node.process.signal(signal.SIGHUP)
+    await node.until_logged("advertising", count=2)
+    await node.until_status(lambda status: status["cache"]["limit_bytes"] == 3 * 10**9)
+
+
 async def test_a_host_that_joins_is_set_up_as_the_first_was(hosts: Hosts) -> None:
     """Any host prints the line that ``init`` has printed."""
     registry = hosts.site.registry.url.removeprefix("http://")
