@@ -175,19 +175,22 @@ class Reloader:
                 await asyncio.sleep(_POLL_S)
 
     def applied(self) -> Config:
-        """The configuration of the start, with the changes of reloads and of the API."""
+        """The configuration of the start, with the changes of reloads and of the API.
+
+        It is `alone` once the node is removed, so a failed start never leads back to the cluster.
+        """
         parts = self._parts
-        return replace(
+        config = replace(
             _with(parts.config, self.loaded, RELOADABLE),
             upload_limit=parts.traffic.limits.upload,
             download_limit=parts.traffic.limits.download,
             cache_size=parts.cache.limit,
         )
+        return alone(config) if self._is_removed else config
 
     def next_config(self) -> Config:
         """The same with the changes that wait for the node to be built again."""
-        config = with_rebuilt(self.applied(), self.loaded)
-        return alone(config) if self._is_removed else config
+        return with_rebuilt(self.applied(), self.loaded)
 
     def problems(self) -> Iterator[Finding]:
         """How the running node differs from its configuration at the last reload."""

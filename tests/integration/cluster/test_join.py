@@ -437,6 +437,18 @@ async def test_a_node_that_has_refused_a_change_leaves_when_it_is_removed(hosts:
     assert "not reloaded: cannot listen" in str((await node.status())["problems"])
 
 
+async def test_a_removed_node_ends_if_it_cannot_serve_its_host_alone(hosts: Hosts) -> None:
+    """It must not go back to its cluster. Here it has had no proxy, whose port is taken."""
+    (first,) = await hosts.cluster("a")
+    await hosts.run("b", "join", *await hosts.invitation("a"))
+    node = await hosts.start("b", "--role=seeder", f"--proxy-listen={first.proxy_address}")
+    await first.until_logged("b (127.0.0.1) joined")
+    await hosts.run("a", "remove", "b")
+    assert await node.process.wait(timeout=30) == 1
+    assert "--proxy-listen" in node.process.log_tail(3)
+    assert node.log().count("advertising") == 1
+
+
 async def test_a_reload_counts_while_the_node_starts_again(hosts: Hosts) -> None:
     node, _ = await hosts.cluster("a", "b")
     await hosts.run("a", "config", "set", "default-registry", "ghcr.io")
