@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import fnmatch
 import re
+from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, ClassVar, Self
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, quote_plus, urlencode
 
 import msgspec
 from msgspec import Meta, Struct
@@ -30,7 +31,7 @@ from eagle_node.hub.names import (
     is_relative_path,
     parse_hub_route,
 )
-from eagle_node.registry.documents import MAX_PATH, DocumentQuery, Page, Revocation
+from eagle_node.registry.documents import MAX_PATH, MAX_QUESTION, DocumentQuery, Page, Revocation
 from eagle_node.registry.files import GitBlob, git_algorithm
 from eagle_node.registry.names import BadName, BlobRef, Repository, check_path
 from eagle_node.registry.responses import Manifest
@@ -265,6 +266,30 @@ def paths_in(body: bytes) -> Sequence[str]:
     except (ValueError, RecursionError):
         return parse_qs(body.decode(errors="replace")).get("paths", [])
     return [paths] if isinstance(paths, str) else paths
+
+
+def split_paths_info(body: bytes) -> list[bytes]:
+    """Bodies of at most `MAX_QUESTION` bytes that together ask what ``body`` does.
+
+    Raises `Unverifiable` if it is malformed, or a path or its other fields are too long.
+    """
+    if len(body) <= MAX_QUESTION:
+        return [body]
+    batches = defaultdict[int, list[str]](list)
+    offset = 0
+    for path in paths_in(body):
+        batches[offset // (MAX_QUESTION // 2)].append(path)
+        offset += len(f"&paths={quote_plus(path)}")
+    try:
+        fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
+        parts = [msgspec.json.encode({**fields, "paths": each}) for each in batches.values()]
+    except (ValueError, RecursionError):
+        others = [each for each in body.split(b"&") if not each.startswith(b"paths=")]
+        forms = (urlencode({"paths": each}, doseq=True).encode() for each in batches.values())
+        parts = [b"&".join([form, *others]) for form in forms]
+    if not parts or max(map(len, parts)) > MAX_QUESTION:
+        raise Unverifiable(f"a call of paths-info with {len(body)} bytes cannot be split")
+    return parts
 
 
 class _Place(Struct):

@@ -23,7 +23,14 @@ from yarl import URL
 
 from eagle_node.common.errors import Denied, EagleError, NoResponse, Unavailable, Unverifiable
 from eagle_node.hub import xet
-from eagle_node.hub.documents import SHARE_BY_IMPORT, OnlyInXet, Tree, parse_tree, paths_in
+from eagle_node.hub.documents import (
+    SHARE_BY_IMPORT,
+    OnlyInXet,
+    Tree,
+    parse_tree,
+    paths_in,
+    split_paths_info,
+)
 from eagle_node.hub.files import FileSender
 from eagle_node.hub.models import STALE_LISTING_S, EntryNotFound, HubClient, ModelFile, Snapshot
 from eagle_node.hub.names import (
@@ -53,6 +60,8 @@ log = logging.getLogger(__name__)
 _TRUE = ("true", "True", "1")
 _PLAIN_TREE_QUERY = {"recursive", "expand", "limit"}
 _XET_PATHS = (f"{xet.PATH}/v1/", f"{xet.PATH}/v2/", f"{xet.PATH}/terms/")
+_MAX_READ_BODY = 4 * MAX_QUESTION
+"""Bytes of a client's read by POST. multi-storage-client 1.7 sends up to 240,000."""
 _FromListing = Callable[[Snapshot], Awaitable[Page | None]]
 
 
@@ -192,8 +201,7 @@ class HubMirror:
                 page = await self._models.from_listing(route.reference, request.client, listed, ask)
                 return _response(request, page)
             case ApiRoute(what="paths-info") if _has_plain_body(request):
-                listed = partial(_listed_paths, request.body or b"")
-                return _response(request, await self._page_or_listed(request, route, listed))
+                return _response(request, await self._paths_info(request, route))
             case ApiRoute(what="parquet") if route.path.endswith(".parquet"):
                 return None  # no document: the hub redirects to a file
             case ApiRoute() if method == hdrs.METH_GET:
@@ -208,6 +216,20 @@ class HubMirror:
         if snapshot.tree.only_in_xet:
             raise OnlyInXet(snapshot.commit, min(snapshot.tree.only_in_xet))
         return self._xet.token(request.http, str(request.endpoint), snapshot, request.client)
+
+    async def _paths_info(self, request: _Request, route: ApiRoute) -> Page:
+        """A long list of paths is asked for in parts. Raises `Unverifiable` if that fails."""
+        pages = []
+        for body in split_paths_info(request.body or b""):
+            part = msgspec.structs.replace(request, body=body)
+            pages.append(await self._page_or_listed(part, route, partial(_listed_paths, body)))
+        if len(pages) == 1:
+            return pages[0]
+        try:
+            lists = [msgspec.json.decode(each.body, type=list[msgspec.Raw]) for each in pages]
+        except (ValueError, RecursionError) as error:
+            raise Unverifiable(f"the hub's answer to paths-info is no list: {error}") from error
+        return Page(msgspec.json.encode([entry for each in lists for entry in each]))
 
     async def _page_or_listed(
         self, request: _Request, route: ApiRoute, listed: _FromListing
@@ -304,7 +326,7 @@ class HubMirror:
 
 
 def _is_read_by_post(http: web.BaseRequest, route: ApiRoute | FileRoute | None) -> bool:
-    is_small = 0 < (http.content_length or 0) <= MAX_QUESTION and hdrs.EXPECT not in http.headers
+    is_small = 0 < (http.content_length or 0) <= _MAX_READ_BODY and hdrs.EXPECT not in http.headers
     is_read = isinstance(route, ApiRoute) and route.what == "paths-info"
     return http.method == hdrs.METH_POST and is_read and is_small
 

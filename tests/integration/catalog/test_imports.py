@@ -258,6 +258,22 @@ async def test_a_model_has_one_commit_with_the_time_of_its_import(
     assert modified == last_modified == date
 
 
+@pytest.mark.parametrize("encoding", ["json", "data"])
+async def test_a_model_describes_many_paths_at_once(
+    tmp_path: Path, node: Node, encoding: str
+) -> None:
+    """multi-storage-client lists a directory by ``paths-info``, with 240 kB of paths in a call."""
+    paths = [f"audio/{number:0200}" for number in range(1100)]
+    for path in paths[::100]:
+        write(tmp_path / "set" / path, "a")
+    await imported(node, tmp_path / "set", "hf://datasets/acme/set")
+    url = f"{node.proxy_url}/hf/api/datasets/acme/set/paths-info/main"
+    body: dict[str, Any] = {encoding: {"paths": paths, "expand": True}}
+    answer = await http.request("POST", url, **body)
+    assert answer.status == 200
+    assert [each["path"] for each in answer.json()] == paths[::100]
+
+
 async def test_a_node_without_room_is_skipped_and_too_few_replicas_are_an_error(
     tmp_path: Path, member: tuple[str, ...]
 ) -> None:

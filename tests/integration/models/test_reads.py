@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from yarl import URL
 
+from eagle_node.registry.documents import MAX_QUESTION
 from eagle_node.registry.endpoints import next_link
 from tests.integration.models.builders import FILES, MODEL, READER, SIZE, WEIGHTS, ask, mirrors
 from tests.support import MIB, http
@@ -189,6 +190,24 @@ async def test_a_read_by_post_is_shared_and_only_a_successful_write_is_one(tmp_p
                     (entry,) = (await http.request("POST", url, **body)).json()
                     assert (entry["path"], "xetHash" in entry) == (path, False)
         assert sum("paths-info" in each for each in hub.requests) == 4
+
+
+async def test_a_long_list_of_paths_is_shared_unless_it_cannot_be_split(tmp_path: Path) -> None:
+    """Nodes ask each other with at most `MAX_QUESTION` bytes."""
+    paths = ["README.md", *(f"{number:0200}" for number in range(1100)), WEIGHTS]
+
+    async def found(node: Node, question: dict[str, Any]) -> list[str]:
+        url = f"{node.proxy_url}{API}/paths-info/main"
+        return [each["path"] for each in (await http.request("POST", url, json=question)).json()]
+
+    async with mirrors(tmp_path, 3, "--tag-ttl=3600") as here:
+        hub, (_, first, second) = here.hub, here.nodes
+        assert await found(first, {"paths": paths}) == ["README.md", WEIGHTS]
+        hub.requests.clear()
+        assert await found(second, {"paths": paths}) == ["README.md", WEIGHTS]
+        assert not any("paths-info" in each for each in hub.requests)
+        assert await found(second, {"paths": [WEIGHTS], "other": MAX_QUESTION * "a"}) == [WEIGHTS]
+        assert sum("paths-info" in each for each in hub.requests) == 1
 
 
 async def test_reads_of_the_api_are_served_in_an_outage_to_those_who_may_read(
