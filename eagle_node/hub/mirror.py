@@ -408,11 +408,18 @@ async def _listed_page(route: ApiRoute, is_recursive: bool, snapshot: Snapshot) 
 
 
 async def _listed_paths(body: bytes, snapshot: Snapshot) -> Page | None:
-    """The answer to ``paths-info``, which omits absent paths. None: only the hub knows it."""
-    paths = dict.fromkeys(paths_in(body))
+    """The answer to ``paths-info``, which omits absent paths. None: only the hub knows it.
+
+    A path that ends in a slash names only a directory.
+    """
+    tree = snapshot.tree
+    asked = paths_in(body)
+    paths = dict.fromkeys(path.removesuffix("/") for path in asked)
     if not (snapshot.is_complete and paths and all(map(is_relative_path, paths))):
         return None
-    return Page(_list_of(snapshot.tree, [path for path in paths if path in snapshot.tree.entries]))
+    files_with_slash = (paths.keys() & tree.files.keys()) - set(asked)
+    found = [path for path in paths if path in tree.entries and path not in files_with_slash]
+    return Page(_list_of(tree, found))
 
 
 def _list_of(tree: Tree, paths: list[str]) -> bytes:

@@ -230,7 +230,10 @@ async def test_reads_of_the_api_are_served_in_an_outage_to_those_who_may_read(
 async def test_in_an_outage_the_listing_answers_for_paths_and_an_expanded_tree(
     tmp_path: Path,
 ) -> None:
-    """OpenDAL, and so Lance, list only in these ways. Nobody has asked for them before."""
+    """OpenDAL, and so Lance, list only in these ways. Nobody has asked for them before.
+
+    multi-storage-client first asks for the directory, with a slash at its end.
+    """
     async with mirrors(tmp_path, 2, *BRIEF, *cluster_key(tmp_path / "key")) as here:
         hub = here.hub
         first, second = here.nodes
@@ -242,6 +245,8 @@ async def test_in_an_outage_the_listing_answers_for_paths_and_an_expanded_tree(
         assert await client.call(f"[e.path for e in {tree}]") == ["onnx/small model+é.bin"]
         found = f"hub.get_paths_info('{MODEL}', ['absent', '{WEIGHTS}'])"
         assert await client.call(f"[e.size for e in {found}]") == [len(FILES[WEIGHTS])]
+        found = f"hub.get_paths_info('{MODEL}', ['onnx/', 'absent/', '{WEIGHTS}/'])"
+        assert await client.call(f"[e.path for e in {found}]") == ["onnx"]
         url = f"{second.proxy_url}{API}/tree/main?expand=true"
         assert (await http.get(url)).status == 502
         assert (await http.get(f"{url}&cursor=5", headers=READER)).status == 502
