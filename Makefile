@@ -1,4 +1,4 @@
-# make demo | quick | test | check | bench | package ... on Debian or Ubuntu with Python 3.11 to 3.15.
+# make demo | quick | test | check | bench | package ... on Debian or Ubuntu.
 # Every target does its own set-up, once.
 
 SHELL := /bin/bash
@@ -12,6 +12,12 @@ BIN := $(VENV)/bin
 export PYTHON ?=
 RUN_TIME := $(VENV)/run-time
 STAMP := $(VENV)/stamp
+# libtorrent has no build for a later Python. So packages have this one inside, and whatever needs
+# BitTorrent runs in a second environment.
+PACKAGED_PYTHON := 3.13
+VENV_BT := build/bittorrent-venv
+BIN_BT := $(VENV_BT)/bin
+STAMP_BT := $(VENV_BT)/stamp
 SUDO = $(or $(shell command -v sudo),$(error this needs root: run it as root, or install sudo)) --preserve-env=PATH
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,$(SUDO))
 TEST_PACKAGES := $(shell sed 's/\#.*//' packaging/apt/test.txt)
@@ -24,6 +30,9 @@ NAMED = $(shell grep -rli --include='test_*.py' -e '$(ONLY)' tests)
 PART = $(if $(wildcard $(firstword $(subst ::, ,$(ONLY)))),'$(ONLY)',-k '$(ONLY)' \
 	$(or $(NAMED),$(error no test is named $(ONLY))))
 PYTEST = $(AS_ROOT) $(BIN)/python -m pytest -o tmp_path_retention_policy=failed
+PYTEST_BT = $(AS_ROOT) $(BIN_BT)/python -m pytest -o tmp_path_retention_policy=failed
+# ONLY may select nothing in one of the environments: pytest's status is then 5.
+SELECTED = $(if $(ONLY),$(PART) || (($$? == 5)))
 
 .PHONY: help
 help: ## this list
@@ -35,23 +44,25 @@ demo: $(RUN_TIME) ## a registry and three nodes on this machine, one image pulle
 
 .PHONY: quick
 quick: check ## make check, and all tests that start no process
-	$(PYTEST) -p tests.support.no_processes -m "not slow" --hypothesis-profile=quick $(SIDE_BY_SIDE) --quiet
+	$(PYTEST) -p tests.support.no_processes -m "not slow and not libtorrent" --hypothesis-profile=quick $(SIDE_BY_SIDE) --quiet
 
 .PHONY: test
-test: $(STAMP) test-tools ## all tests but the slow ones, or those of ONLY=PATH or ONLY=WORD (root)
+test: $(STAMP) $(STAMP_BT) test-tools ## all tests but the slow ones, or those of ONLY=PATH or ONLY=WORD (root)
 	@# Compile all modules once, before the workers start.
 	@[ -d tests/__pycache__ ] || $(PYTEST) --collect-only -qq $(if $(ONLY),$(PART)) >/dev/null || true
-	$(PYTEST) -m "not slow" $(SIDE_BY_SIDE) --durations=10 --durations-min=1 $(if $(ONLY),$(PART))
+	$(PYTEST) -m "not slow and not libtorrent" $(SIDE_BY_SIDE) --durations=10 --durations-min=1 $(SELECTED)
+	$(PYTEST_BT) -m "not slow and libtorrent" $(SIDE_BY_SIDE) $(SELECTED)
 
 .PHONY: test-slow
-test-slow: $(STAMP) test-tools ## the tests that are too long for make test
+test-slow: $(STAMP) $(STAMP_BT) test-tools ## the tests that are too long for make test
 	@.ci/apt-install chromium || echo "without a browser, its tests are skipped"
 	@command -v promtool >/dev/null || .ci/apt-install prometheus || echo "without promtool, its test is skipped"
 	$(AS_ROOT) $(BIN)/python -m tests.support.go_program
 	$(BIN)/python -m tests.support.model_clients
 	$(BIN)/python -m tests.differential install
-	$(PYTEST) -m slow
-	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile=search $(SIDE_BY_SIDE)
+	$(PYTEST) -m "slow and not libtorrent"
+	$(PYTEST_BT) -m "slow and libtorrent"
+	$(PYTEST_BT) -m "hypothesis and not slow" --hypothesis-profile=search $(SIDE_BY_SIDE)
 	$(BIN)/python -m tests.public_hub
 	@# Builds need the package index, which tests cannot reach.
 	$(MAKE) package package-twice
@@ -64,8 +75,8 @@ test-clients: $(STAMP) test-tools ## real clients directly and through nodes, ag
 	$(BIN)/python -m tests.differential table
 
 .PHONY: nemesis
-nemesis: $(STAMP) test-tools ## pulls under ten seeded schedules of faults (root; 40 minutes)
-	$(AS_ROOT) $(BIN)/python -m tests.nemesis
+nemesis: $(STAMP_BT) test-tools ## pulls under ten seeded schedules of faults (root; 40 minutes)
+	$(AS_ROOT) $(BIN_BT)/python -m tests.nemesis
 
 .PHONY: test-kubernetes
 test-kubernetes: $(STAMP) test-tools ## the chart and the packaged image in a real cluster (root, micromamba; 20 minutes)
@@ -125,20 +136,20 @@ record: $(STAMP) ## record messages, names and a data directory for tests/wire (
 	$(BIN)/python -m tests.wire
 
 .PHONY: bench
-bench: $(STAMP) test-tools ## all benchmarks, one after the other
-	@for name in $(BENCHES); do echo "== $$name"; $(AS_ROOT) $(BIN)/python -m tests.bench.$$name; done
+bench: $(STAMP_BT) test-tools ## all benchmarks, one after the other
+	@for name in $(BENCHES); do echo "== $$name"; $(AS_ROOT) $(BIN_BT)/python -m tests.bench.$$name; done
 
 .PHONY: fuzz
-fuzz: $(STAMP) ## every parser of network input with atheris, FUZZ_S seconds each (default: 10)
-	@.ci/install $(VENV) tests/fuzz/requirements.txt 150
-	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_S)
+fuzz: $(STAMP_BT) ## every parser of network input with atheris, FUZZ_S seconds each (default: 10)
+	@.ci/install $(VENV_BT) tests/fuzz/requirements.txt 150
+	$(BIN_BT)/python -m tests.fuzz --seconds $(FUZZ_S)
 
-LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-strip-extras --python-version 3.11 \
+LOCK := $(BIN)/uv pip compile --quiet --generate-hashes --no-strip-extras --python-version $(PACKAGED_PYTHON) \
 	--custom-compile-command "make lock"
 
 .PHONY: lock
 lock: | $(BIN)/uv ## regenerate the lock files (newest releases: LOCK_FLAGS=--upgrade)
-	for tools in .ci .ci/site packaging tests/chart tests/differential tests/fuzz tests/integration/models; do \
+	for tools in .ci .ci/conda .ci/site packaging tests/chart tests/differential tests/fuzz tests/integration/models; do \
 		$(LOCK) $(LOCK_FLAGS) $$tools/requirements.in --output-file $$tools/requirements.txt; done
 	$(LOCK) $(LOCK_FLAGS) pyproject.toml --extra otel --output-file requirements.lock
 	@# uv keeps markers only with --universal, which would add other systems' packages to the artefacts.
@@ -212,7 +223,7 @@ release-test: | $(OLD_GLIBC) ## pull a real image through each artefact of make 
 	$(MAKE) package-test DIST=build/release/dist
 
 $(RELEASE_PYTHON):
-	$(CONDA_CREATE) python=3.13 libstdcxx
+	$(CONDA_CREATE) python=$(PACKAGED_PYTHON) libstdcxx
 
 $(OLD_GLIBC):
 	$(CONDA_CREATE) sysroot_linux-$(if $(filter x86_64,$(NATIVE)),64,$(NATIVE))=2.28 libzlib
@@ -229,7 +240,8 @@ $(FORMER): | $(NFPM)
 	rm -rf $@.part
 	git clone --quiet --no-checkout . $@.part
 	git -C $@.part checkout --quiet $(FORMER_RELEASE)
-	env -u MAKEFLAGS -u DIST -u PACK -u PYTHON make -C $@.part package-deb NFPM=$(abspath $(NFPM))
+	env -u MAKEFLAGS -u DIST -u PACK PYTHON=$$(.ci/find-python $(PACKAGED_PYTHON)) \
+		make -C $@.part package-deb NFPM=$(abspath $(NFPM))
 	mv $@.part/dist $@
 	rm -rf $@.part
 
@@ -260,7 +272,7 @@ package-twice: $(PACK_STAMP) ## build all artefacts twice and compare the bytes
 
 $(PACK_STAMP): packaging/requirements.txt .ci/requirements.txt
 	@.ci/apt-install binutils ca-certificates
-	@.ci/install $(PACK) packaging/requirements.txt 100
+	@.ci/install $(PACK) packaging/requirements.txt 100 $(PACKAGED_PYTHON)
 	@# PyInstaller packs the shared library of Python, which Debian has in a package of its own.
 	@python=$$(realpath $(PACK)/bin/python); [[ $$python != /usr/bin/* ]] || .ci/apt-install lib$${python##*/}
 	@touch $@
@@ -283,4 +295,9 @@ $(RUN_TIME): requirements.lock .ci/requirements.txt pyproject.toml
 
 $(STAMP): requirements-dev.lock $(RUN_TIME)
 	@.ci/install $(VENV) requirements-dev.lock 600
+	@touch $@
+
+$(STAMP_BT): requirements-dev.lock .ci/requirements.txt pyproject.toml
+	@.ci/install $(VENV_BT) requirements-dev.lock 600 $(PACKAGED_PYTHON)
+	@$(BIN_BT)/uv pip install --quiet --python $(VENV_BT) --no-deps --no-build-isolation --editable .
 	@touch $@

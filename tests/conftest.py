@@ -52,12 +52,22 @@ def pytest_collection() -> Generator[None, object, object]:
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
     """Leave out what cannot be imported without libtorrent."""
-    if HAS_LIBTORRENT:
-        return None
-    imports = (
-        collection_path.suffix == ".py" and "\nimport libtorrent" in collection_path.read_text()
-    )
-    return imports or collection_path.name == "bittorrent" or None
+    return (not HAS_LIBTORRENT and _imports_libtorrent(collection_path)) or None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests of BitTorrent. ``make test`` runs them with a Python that has libtorrent."""
+    if "bittorrent" in item.name or _imports_libtorrent(item.path):
+        item.add_marker("libtorrent")
+    if not HAS_LIBTORRENT and item.get_closest_marker("libtorrent"):
+        item.add_marker(pytest.mark.skip(reason="libtorrent has no build for this Python"))
+
+
+@cache
+def _imports_libtorrent(path: Path) -> bool:
+    if "bittorrent" in (path.name, path.parent.name):
+        return True
+    return path.suffix == ".py" and "\nimport libtorrent" in path.read_text()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -65,9 +75,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     Side by side the slow ones begin, with the others spread among them.
     """
-    for item in items:
-        if not HAS_LIBTORRENT and "bittorrent" in item.name:
-            item.add_marker(pytest.mark.skip(reason="libtorrent has no build for this Python"))
     side_by_side = "PYTEST_XDIST_WORKER" in os.environ
     items.sort(key=_rank, reverse=side_by_side)
     if side_by_side:

@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[2]
 """The repository."""
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 HAS_LIBTORRENT = find_spec("libtorrent") is not None
-"""It has no build from Python 3.14 on. There the tests of BitTorrent are left out."""
+"""It has no build from Python 3.14 on. Tests that need it have the marker ``libtorrent``."""
 
 
 def write(path: Path, text: str) -> Path:

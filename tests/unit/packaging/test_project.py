@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import os
 import re
 import subprocess
@@ -15,7 +14,7 @@ import pytest
 from eagle_packaging.lock import normalized, parse_lock, runtime_pins
 from packaging.requirements import Requirement
 
-from tests.support import HAS_LIBTORRENT, ROOT
+from tests.support import ROOT
 
 PACKAGES = {"eagle_node": ROOT / "eagle_node", "eagle_tui": ROOT / "tui" / "eagle_tui"}
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -24,6 +23,7 @@ LOCKS = (
     "requirements.lock",
     "requirements-dev.lock",
     ".ci/requirements.txt",
+    ".ci/conda/requirements.txt",
     ".ci/site/requirements.txt",
     "packaging/requirements.txt",
     "tests/fuzz/requirements.txt",
@@ -85,7 +85,7 @@ def test_new_locks_update_all_installed_packages_in_one_step(
     assert [step.split()[2] for step in steps if step.startswith(".ci/install")] == [lock]
 
 
-@pytest.mark.skipif(not HAS_LIBTORRENT, reason="libtorrent has no build for this Python")
+@pytest.mark.libtorrent
 def test_the_pins_are_what_the_installed_packages_ask_for() -> None:
     """Nothing is missing for a node, and nothing is there that only developers need."""
     project = PYPROJECT["project"]
@@ -120,18 +120,6 @@ def test_every_data_file_is_declared() -> None:
             relative = path.relative_to(directory)
             if path.is_file() and path.suffix != ".py" and "__pycache__" not in relative.parts:
                 assert any(map(relative.match, globs)), path
-
-
-def test_nothing_is_raised_in_except_star() -> None:
-    """Python before 3.11.4, as in Debian 12, hands callers an exception group instead of it."""
-    for directory in PACKAGES.values():
-        for path in directory.rglob("*.py"):
-            if "except*" not in (text := path.read_text()):
-                continue
-            tries = (n for n in ast.walk(ast.parse(text)) if isinstance(n, ast.TryStar))
-            handlers = (node for each in tries for node in each.handlers)
-            inner = (node for handler in handlers for node in ast.walk(handler))
-            assert not any(isinstance(node, ast.Raise) for node in inner), path
 
 
 def test_no_path_is_tested_by_a_method_that_hides_errors() -> None:
