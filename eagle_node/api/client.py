@@ -16,7 +16,7 @@ from collections.abc import (
 from contextlib import AsyncExitStack, suppress
 from copy import copy
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import quote
 
 import aiohttp
@@ -32,7 +32,6 @@ from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.text import printable
 
-D = TypeVar("D", bound=Struct)
 _EVENTS_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
 """Three missed keep-alives."""
 _MAX_EVENT_BYTES = 4 << 20
@@ -255,7 +254,7 @@ class ApiClient:
         found, failed = await self._everywhere(lambda node: node.images(text))
         return found, _reasons(failed)
 
-    async def _everywhere(
+    async def _everywhere[D: Struct](
         self, ask: Callable[[ApiClient], Awaitable[D]]
     ) -> tuple[Mapping[str, D], Mapping[str, str]]:
         """Ask all nodes but dead ones. Returns answers and errors by node name; 404 is ignored."""
@@ -282,7 +281,7 @@ class ApiClient:
         replay: bool = False,
         after: str = "",
         on_connection: Callable[[], None] = lambda: None,
-    ) -> AsyncGenerator[schema.Event, None]:
+    ) -> AsyncGenerator[schema.Event]:
         """Stream events, reconnecting and resuming as needed; only `ApiRefused` ends it.
 
         ``events-missed`` marks lost events. The stream starts after the id ``after``, or else with
@@ -311,7 +310,9 @@ class ApiClient:
             await asyncio.sleep(_BACKOFF_S[min(attempt, len(_BACKOFF_S) - 1)])
             attempt += 1
 
-    async def _post(self, path: str, body: object, kind: type[D], *, waits: bool = False) -> D:
+    async def _post[D: Struct](
+        self, path: str, body: object, kind: type[D], *, waits: bool = False
+    ) -> D:
         """A request that ``waits`` has no timeout."""
         self._require_writable()
         json = msgspec.to_builtins(body)
@@ -321,7 +322,7 @@ class ApiClient:
         if self.read_only:
             raise UsageError(f"nothing can be changed here ({self._why_read_only})")
 
-    async def _request(
+    async def _request[D: Struct](
         self,
         path: str,
         kind: type[D],

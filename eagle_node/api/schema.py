@@ -5,17 +5,15 @@ A field with a default was added later: an older node leaves it out.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
 from eagle_node.common import json
 from eagle_node.common.text import format_size, printable_lines
 
-T = TypeVar("T")
 
-
-def decode(body: bytes | str, kind: type[T]) -> T:
+def decode[T](body: bytes | str, kind: type[T]) -> T:
     """The document in ``body``; `ValueError` names the field that is wrong."""
     return json.decode(body.encode() if isinstance(body, str) else body, kind, printable_lines)
 

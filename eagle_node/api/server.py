@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, hdrs, web
@@ -42,7 +42,6 @@ from eagle_node.common.text import MASK, register_secret, without_secrets
 from eagle_node.common.tracing import REQUEST_ID_HEADER, request_id, valid_request_id
 
 log = logging.getLogger(__name__)
-Q = TypeVar("Q", bound=Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 RouteHandler = Callable[[Route, web.Request], Awaitable[web.StreamResponse]]
 _NEEDS_TOKEN = (
@@ -158,7 +157,7 @@ async def _answer(
     return response
 
 
-def parse_query(query: Mapping[str, str], kind: type[Q]) -> Q:
+def parse_query[Q: Struct](query: Mapping[str, str], kind: type[Q]) -> Q:
     """Parse a query string into ``kind``. Raises `UsageError`."""
     try:
         return msgspec.convert(dict(query), kind, strict=False)

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from aiohttp import ClientSession
 
@@ -80,7 +80,6 @@ if TYPE_CHECKING:
     from eagle_node.runtimes.external_files import ExternalFiles
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 _LONGEST_PAUSE_S = 10.0
 """Between two attempts at an origin."""
 _TIMEOUTS = 20
@@ -122,7 +121,7 @@ class Parts:
         self.own_api_token = secrets.token_urlsafe()
         """For the requests that this node passes to its own control API. It stays in memory."""
 
-    async def open(self, part: AbstractAsyncContextManager[T]) -> T:
+    async def open[T](self, part: AbstractAsyncContextManager[T]) -> T:
         """Start a part; it is closed when the node stops."""
         return await self.stack.enter_async_context(part)
 
@@ -653,7 +652,7 @@ class Parts:
         return new_session(MemberConnector(ssl=context, limit=0))
 
 
-async def retry_write(write: Callable[[], T]) -> T:
+async def retry_write[T](write: Callable[[], T]) -> T:
     """Call ``write`` as often as the cache checks the disk, until it succeeds."""
     while True:
         await ticks.sleep(WATCH_S)

@@ -19,7 +19,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from eagle_node.cache.files import BUFFER_SIZE, BlobFiles
 from eagle_node.cache.hashes import HASH_SIZE, PieceHashes, count_equal, hash_pieces, slots_of
@@ -35,7 +35,6 @@ from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import Signal, beside
 from eagle_node.common.values import Digest, Origin
 
-T = TypeVar("T")
 PEER_WAIT_S = 3.0
 """How long a new window keeps its first bytes for peers. A child needs about a second for its plan.
 A longer wait would hold up local clients."""
@@ -184,7 +183,7 @@ class BlobFile:
         self._raise_error()
         self._disk.check()
 
-    async def run(self, work: Callable[..., T], /, *arguments: Any) -> T:
+    async def run[T](self, work: Callable[..., T], /, *arguments: Any) -> T:
         """The result of a blocking method. Raises `DiskFailure` if the disk stalls meanwhile."""
         return await self._disk.run(work, *arguments)
 

@@ -14,14 +14,13 @@ import tempfile
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from eagle_node.common import clock
 from eagle_node.common.errors import DiskFailure
 from eagle_node.common.threads import settle, start_thread
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 STALL_S = 5.0
 """A disk has stalled if one system call takes so long. A busy disk throttles writes for a second or
 two; a runtime waits 30 s or more for its next byte."""
@@ -108,7 +107,7 @@ class Disk:
         self._write_error = text
         return DiskFailure(text)
 
-    async def run(self, work: Callable[..., T], /, *arguments: Any) -> T:
+    async def run[T](self, work: Callable[..., T], /, *arguments: Any) -> T:
         """The result of ``work``, which runs in a thread. Raises `DiskFailure` at a stall.
 
         It raises `Overloaded` if no thread can start.
@@ -133,7 +132,7 @@ class Disk:
         """Free space and inodes. Raises `DiskFailure`."""
         return await self.run(self._usage)
 
-    async def _unless_stalled(self, waiter: asyncio.Future[T]) -> T:
+    async def _unless_stalled[T](self, waiter: asyncio.Future[T]) -> T:
         self._waiters.add(waiter)
         if self._timer is None:
             self._schedule_check()

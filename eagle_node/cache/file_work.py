@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from eagle_node.cache.disk import Disk
 from eagle_node.common.errors import DiskFailure, Overloaded
@@ -18,7 +18,6 @@ from eagle_node.common.tasks import TaskSet, retrieve_error
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, short_digest
 
-T = TypeVar("T")
 _MAX_BACKGROUND = 8
 """Blobs that are deleted at a time. A thread for each of thousands would leave none for pulls."""
 _RETRY_S = 0.25
@@ -65,7 +64,7 @@ class FileWork:
             await self._disk.wait(last)
             self._forget(digest, last)
 
-    def start(self, digest: Digest, work: Awaitable[T]) -> asyncio.Future[T]:
+    def start[T](self, digest: Digest, work: Awaitable[T]) -> asyncio.Future[T]:
         """Start ``work`` on a blob that is idle."""
         done = asyncio.get_running_loop().create_future()
         self._append(digest, done)

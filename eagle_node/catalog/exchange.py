@@ -17,7 +17,6 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import aiohttp
 import msgspec
@@ -35,9 +34,6 @@ from eagle_node.common.values import Digest, NodeId, digest_of
 from eagle_node.peer.health import SILENCE_S
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
-S = TypeVar("S", bound=Struct)
-M = TypeVar("M", bound=FromMember)
 _PREFIX = "/v1/catalog"
 _CALL_S = 30.0
 """The limit of a call to a live node. It may fetch the caller's catalog before it answers."""
@@ -74,7 +70,9 @@ class Members(Struct, frozen=True, kw_only=True):
         """The live members but for this one."""
         return [each for each in self.live() if each.id != self.own_id]
 
-    async def ask(self, node: Address, path: str, answer: type[S], body: Struct | None = None) -> S:
+    async def ask[S: Struct](
+        self, node: Address, path: str, answer: type[S], body: Struct | None = None
+    ) -> S:
         """A GET, or the POST of ``body``. Raises `Unavailable`."""
         try:
             return json.decode(await self.fetch(node, path, MAX_ENTRIES, body), answer, str)
@@ -103,7 +101,7 @@ class Members(Struct, frozen=True, kw_only=True):
             raise Unavailable(f"node {node} answers {response.status}: {reason}")
         return answer
 
-    def add_call(
+    def add_call[M: FromMember](
         self,
         app: web.Application,
         path: str,
@@ -145,7 +143,7 @@ def _json(document: Struct) -> web.Response:
     return web.Response(body=msgspec.json.encode(document), content_type="application/json")
 
 
-async def ask_each(
+async def ask_each[T](
     nodes: Iterable[Node], ask: Callable[[Node], Awaitable[T]]
 ) -> dict[Node, T | EagleError]:
     """The answer or the error of each node. A few are asked at a time."""

@@ -9,7 +9,7 @@ import re
 import sys
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import to_builtins
 
@@ -25,7 +25,6 @@ from eagle_node.hub.names import is_model, split_image
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-T = TypeVar("T")
 _POLL_S = 0.5
 _MAX_FAILED_POLLS = 60
 """Consecutive failed polls to tolerate: a job continues after its node restarts."""
@@ -114,7 +113,7 @@ async def _act(arguments: argparse.Namespace) -> None:
         print(f"{done.image}: {done.text}")
 
 
-async def accepted(request: Awaitable[T]) -> T:
+async def accepted[T](request: Awaitable[T]) -> T:
     """The node's answer. Its refusal names the flag instead of the field of the request."""
     try:
         return await request

@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -54,7 +53,6 @@ from eagle_node.registry.images import index_entries, parse_image
 from eagle_node.registry.names import DOCKER_HUB, REFERRERS_TAG, BadName, Reference
 from eagle_node.registry.responses import MAX_MANIFEST, OCI_CONFIG, OCI_MANIFEST
 
-T = TypeVar("T")
 _LAYER = "application/vnd.oci.image.layer.v1.tar"
 _NAMED_BY_HASH = re.compile(r"(?:.*/)?(?:sha256:)?([0-9a-f]{64})(?:\.[a-z.]+)?")
 _COSIGN_KINDS = {"dev.cosignproject.cosign/sigs": ".sig", "dev.cosignproject.cosign/atts": ".att"}
@@ -182,7 +180,7 @@ class ImageArchive:
             raise self._incomplete(repr(path[:200]))
         return file
 
-    def _document(self, path: str, kind: type[T]) -> T:
+    def _document[T](self, path: str, kind: type[T]) -> T:
         try:
             return msgspec.json.decode(self._file(path).head, type=kind)
         except (ValueError, RecursionError) as error:

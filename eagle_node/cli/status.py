@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -28,7 +28,6 @@ from eagle_node.config.values import did_you_mean
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
-T = TypeVar("T")
 _Answer = tuple[Status, Readiness | ClusterSummary]
 _DRIVER_VARIABLE = "TEXTUAL_DRIVER"
 """Set by textual-serve when a browser shows the dashboard."""
@@ -85,7 +84,7 @@ async def watch_json(
             document = {"error": str(error)}
 
 
-async def watch(
+async def watch[T](
     answer: T,
     fetch: Callable[[], Awaitable[T]],
     draw: Callable[[T, Console], RenderableType],

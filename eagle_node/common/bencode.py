@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
-Value: TypeAlias = int | bytes | Sequence["Value"] | Mapping[bytes, "Value"]
+type Value = int | bytes | Sequence[Value] | Mapping[bytes, Value]
 
 
 def bencode(value: Value) -> bytes:

@@ -30,7 +30,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import fields, is_dataclass
-from typing import Self, TypeVar
+from typing import Self
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
@@ -44,8 +44,6 @@ from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
 
 log = logging.getLogger(__name__)
-K = TypeVar("K")
-V = TypeVar("V")
 THREAD_BYTES = 2 << 20
 """What a thread costs, with its buffer."""
 MAX_WAITERS = 768
@@ -553,7 +551,7 @@ def current_budget() -> Budget:
     return _budgets[loop]
 
 
-class DocumentCache(MutableMapping[K, V]):
+class DocumentCache[K, V](MutableMapping[K, V]):
     """A `BoundedDict` for what other hosts have sent. Its texts are charged to `Budget.documents`.
 
     That pool drops entries when it needs their bytes. All caches together have one share of it.

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
-from typing import Any, TypeVar
+from typing import Any
 
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-class ExpiringDict(MutableMapping[K, V]):
+class ExpiringDict[K, V](MutableMapping[K, V]):
     """Up to ``max_size`` entries, each for ``ttl_s`` seconds from its last write.
 
     An expired entry is absent. A full dictionary evicts the oldest write. Iteration goes over a

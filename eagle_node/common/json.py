@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from eagle_node.common.text import printable
 
-T = TypeVar("T")
 _UNUSUAL = re.compile(rb'\\[^"\\/]|[^ -~]')
 """Matches wherever a text may hold something that is not printable."""
 
 
-def decode(body: bytes, kind: type[T], clean: Callable[[str], str] = printable) -> T:
+def decode[T](body: bytes, kind: type[T], clean: Callable[[str], str] = printable) -> T:
     """Decode ``body`` as ``kind``; `ValueError` names the invalid field.
 
     Strings go through ``clean``, because terminals show them. Unknown keys are ignored, because

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import msgspec
 
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from sqlite_utils import Database as Tables
 
 log = logging.getLogger(__name__)
-K = TypeVar("K")
-T = TypeVar("T")
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _SIGNS_OF_DAMAGE = (
     "no such ",
@@ -161,7 +159,7 @@ class Database:
         finally:
             self._thread.shutdown()
 
-    async def write(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    async def write[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work`` in a ``BEGIN IMMEDIATE`` transaction, rolled back if it raises.
 
         It also runs if the caller is cancelled.
@@ -177,13 +175,13 @@ class Database:
         await asyncio.wait([queued])
         return await self._result(queued)
 
-    async def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    async def read[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run ``work`` without a transaction. It is dropped if the caller is cancelled first."""
         if self._first is not self and self._first.is_copy:
             return await self._first.read(work)
         return await self._result(self._in_thread(partial(self._run, work)))
 
-    async def _result(self, queued: asyncio.Future[T]) -> T:
+    async def _result[T](self, queued: asyncio.Future[T]) -> T:
         try:
             return await queued
         except sqlite3.Error as error:
@@ -192,10 +190,10 @@ class Database:
                 raise DatabaseFull(f"the disk is full: cannot write {self._name}") from error
             raise Unavailable(f"{self._name}: {error}") from error
 
-    def _in_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def _in_thread[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, work)
 
-    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def _run[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         self._follow_file()
         try:
             return work(self._connection)
@@ -378,7 +376,9 @@ def parsing_rows() -> Iterator[None]:
         raise BadContent(f"a row cannot be read: {error}") from error
 
 
-def select(connection: sqlite3.Connection, kind: type[T], query: str, *values: object) -> list[T]:
+def select[T](
+    connection: sqlite3.Connection, kind: type[T], query: str, *values: object
+) -> list[T]:
     """The rows of a query, each a tuple of the type ``kind``. Raises `BadContent` for others."""
     rows = connection.execute(query, values).fetchall()
     with parsing_rows():
@@ -422,10 +422,10 @@ class TableStore(Database):
         for statement in self.SET_UP:
             connection.execute(statement)
 
-    async def _rows(self, kind: type[T], query: str, *values: object) -> list[T]:
+    async def _rows[T](self, kind: type[T], query: str, *values: object) -> list[T]:
         return await self.read(lambda connection: select(connection, kind, query, *values))
 
-    async def _parsed_rows(
+    async def _parsed_rows[T](
         self, kind: type[tuple[Any, ...]], query: str, parse: Callable[..., T]
     ) -> list[T]:
         """``parse(*row)`` for each row. A row that it cannot parse counts as damage."""
@@ -437,7 +437,7 @@ class TableStore(Database):
 
         return await self.read(work)
 
-    async def _row(self, kind: type[T], query: str, *values: object) -> T | None:
+    async def _row[T](self, kind: type[T], query: str, *values: object) -> T | None:
         return next(iter(await self._rows(kind, query, *values)), None)
 
     async def _execute(self, *statements: Statement) -> None:
@@ -469,7 +469,7 @@ class AnswerStore(TableStore):
         self._withdrawn += 1
         return self.read(lambda _: None)
 
-    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def _run[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         withdrawn = self._withdrawn
         if withdrawn != self._forgotten:
             super()._run(self._delete_answers)
@@ -487,7 +487,7 @@ _BEHIND_S = 1.0
 """Rows collect for this time. A transaction costs as much CPU time as a small file's download."""
 
 
-class WriteBehind(Generic[K, T]):
+class WriteBehind[K, T]:
     """Collects rows that a crash may lose, and passes them to ``write`` together."""
 
     def __init__(self, write: Callable[[list[tuple[K, T]]], Awaitable[object]]) -> None:
@@ -535,7 +535,7 @@ class OptionalStore:
         self._overdue: asyncio.Future[Any] | None = None
         """A use that has not ended in time. Until it does, the store is left alone."""
 
-    async def attempt(self, use: Awaitable[T], *, is_read: bool = False) -> T | None:
+    async def attempt[T](self, use: Awaitable[T], *, is_read: bool = False) -> T | None:
         """The result of ``use``, or None if the store fails.
 
         A read proves no recovery: it succeeds on a full disk too.

@@ -19,12 +19,9 @@ from collections.abc import (
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
-R = TypeVar("R")
-K = TypeVar("K", bound=Hashable)
 Clock = Callable[[], float]
 """Returns monotonic seconds."""
 monotonic: Clock = time.monotonic
@@ -81,7 +78,7 @@ class TaskSet:
                 failed_tasks.get({})[task.get_name()] = f"{type(error).__name__}: {error}"
 
 
-async def run_to_end(work: Coroutine[Any, Any, T], *, name: str) -> T:
+async def run_to_end[T](work: Coroutine[Any, Any, T], *, name: str) -> T:
     """The result of ``work``; a caller that is cancelled waits until it has ended."""
     task = asyncio.create_task(work, name=name)
     try:
@@ -92,7 +89,7 @@ async def run_to_end(work: Coroutine[Any, Any, T], *, name: str) -> T:
         raise
 
 
-async def wait_to_end(running: asyncio.Future[T]) -> T:
+async def wait_to_end[T](running: asyncio.Future[T]) -> T:
     """Await ``running``. If the caller is cancelled, it still waits for the end."""
     try:
         return await asyncio.shield(running)
@@ -111,7 +108,9 @@ def retrieve_error(future: asyncio.Future[Any]) -> None:
 
 
 @asynccontextmanager
-async def background(work: Coroutine[Any, Any, T], *, name: str) -> AsyncIterator[asyncio.Task[T]]:
+async def background[T](
+    work: Coroutine[Any, Any, T], *, name: str
+) -> AsyncIterator[asyncio.Task[T]]:
     """Run ``work`` as a task until the block ends. Await the task to get its result or error."""
     task = asyncio.create_task(work, name=name)
     try:
@@ -170,7 +169,7 @@ class Subtasks:
                 self._owner.cancel()
 
 
-async def map_concurrently(
+async def map_concurrently[T, R](
     work: Callable[[T], Awaitable[R]], items: Iterable[T], *, limit: int
 ) -> list[R]:
     """The result of ``work`` for each item, in their order. At most ``limit`` run at a time.
@@ -206,7 +205,7 @@ def first_error(error: BaseException) -> BaseException:
     return error
 
 
-class SingleFlight(Generic[K, T]):
+class SingleFlight[K: Hashable, T]:
     """Concurrent calls with the same key share one execution, like Go's singleflight.
 
     The work is cancelled when its last caller is. Results are not cached.

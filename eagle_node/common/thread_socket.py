@@ -11,13 +11,10 @@ import struct
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from eagle_node.common.ranges import ByteRange
 
-T = TypeVar("T")
-K = TypeVar("K", bound=Hashable)
-S = TypeVar("S", bound="ThreadSocket")
 _POLL_S = 0.5
 """A thread notices `ThreadSocket.close` within this time."""
 _SLOW_READER_S = 0.05
@@ -44,7 +41,7 @@ def _never() -> bool:
     return False
 
 
-def _call(operation: Callable[..., T], *arguments: object) -> T:
+def _call[T](operation: Callable[..., T], *arguments: object) -> T:
     """The result of a socket's method. Its failure does not outlast the call.
 
     With OpenSSL 3.4 and later, Python may leave a failed system call in the thread's error queue.
@@ -168,7 +165,7 @@ class ThreadSocket:
             except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
                 await self._ready(is_reading=False)
 
-    async def _when_ready(self, attempt: Callable[[], T]) -> T:
+    async def _when_ready[T](self, attempt: Callable[[], T]) -> T:
         while True:
             try:
                 return _call(attempt)
@@ -271,7 +268,7 @@ class ThreadSocket:
             raise ConnectionAbortedError("the connection was closed")
 
 
-class IdleConnections(Generic[K, S]):
+class IdleConnections[K: Hashable, S: ThreadSocket]:
     """Unused connections, by what they lead to. It belongs to the event loop."""
 
     def __init__(self) -> None:

@@ -21,13 +21,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Overloaded
 from eagle_node.common.tasks import retrieve_error
 
-T = TypeVar("T")
 _IDLE_S = 5.0
 """A thread ends after this time without work."""
 _NO_THREAD = (
@@ -83,7 +82,7 @@ class _Pool:
 _pool = _Pool()
 
 
-def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T]:
+def start_thread[T](work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T]:
     """Run ``work`` in a thread of its own. Cancelling the future does not stop it.
 
     The process can exit while it runs. The future may be left without a waiter. It has
@@ -108,7 +107,7 @@ def start_thread(work: Callable[..., T], /, *arguments: Any) -> asyncio.Future[T
     return future
 
 
-class FileAccess(Generic[T]):
+class FileAccess[T]:
     """Repeated ``work`` with files that may be on a file system that hangs, such as NFS.
 
     It runs in one thread at a time, and callers share its outcome. So a hang costs one thread, and
@@ -175,7 +174,7 @@ def beside(work: Callable[[], None], *, is_long: bool) -> Iterator[None]:
         done.acquire()
 
 
-def settle(future: asyncio.Future[T], outcome: T | Exception) -> None:
+def settle[T](future: asyncio.Future[T], outcome: T | Exception) -> None:
     """Give ``future`` its result or error, from any thread. A cancelled one stays so."""
 
     def deliver() -> None:

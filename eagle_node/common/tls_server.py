@@ -13,14 +13,13 @@ import ssl
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from eagle_node.common.accepted import unproven
 from eagle_node.common.budget import Claim
 from eagle_node.common.net import detached
 from eagle_node.common.threads import started_executor
 
-T = TypeVar("T")
 _Factory = Callable[[], asyncio.BaseProtocol]
 _THREADS = 2
 """Handshakes that are computed at a time. No thread waits for the network."""
@@ -139,7 +138,7 @@ class _Established:
         """As `ssl.SSLObject.unwrap`."""
         self._call(self._tls.unwrap)
 
-    def _call(self, method: Callable[..., T], *arguments: Any) -> T:
+    def _call[T](self, method: Callable[..., T], *arguments: Any) -> T:
         if self._from_socket.pending:
             self._incoming.write(self._from_socket.read())
         try:

@@ -11,7 +11,7 @@ import re
 import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import NewType, TypeVar
+from typing import NewType
 
 from eagle_node.common.errors import BadDigest
 
@@ -68,11 +68,7 @@ def new_node_id() -> NodeId:
     return NodeId(secrets.token_hex(16))
 
 
-T = TypeVar("T")
-V = TypeVar("V")
-
-
-def rendezvous(key: str, nodes: Iterable[T], *, name: Callable[[T], str] = str) -> list[T]:
+def rendezvous[T](key: str, nodes: Iterable[T], *, name: Callable[[T], str] = str) -> list[T]:
     """Sort ``nodes`` by rendezvous hash: the owner of ``key`` first, then its fallbacks.
 
     A node's weight is SHA-256(key, NUL, name) as a big-endian number, the highest first. Depends on
@@ -86,7 +82,7 @@ def rendezvous(key: str, nodes: Iterable[T], *, name: Callable[[T], str] = str) 
     return sorted(nodes, key=weight, reverse=True)
 
 
-class BoundedDict(OrderedDict[T, V]):
+class BoundedDict[T, V](OrderedDict[T, V]):
     """A mapping of up to ``max_size`` entries that evicts the oldest write.
 
     Call ``move_to_end`` on reads to make it an LRU cache.

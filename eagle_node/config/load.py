@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from msgspec import Struct, structs
@@ -34,7 +34,6 @@ from eagle_node.config.values import (
     did_you_mean,
 )
 
-T = TypeVar("T")
 FILE_VARIABLE = f"{ENVIRONMENT_PREFIX}CONFIG"
 """Names the configuration file when ``--config`` does not."""
 SERVICE_FILE = Path("/etc/eagle-node/config.toml")
@@ -231,7 +230,7 @@ def service_file(
     return None
 
 
-def parse_value(parse: Callable[[str], T], text: str, where: str) -> T:
+def parse_value[T](parse: Callable[[str], T], text: str, where: str) -> T:
     """``parse(text)``. Its `ValueError` becomes a `UsageError` that begins with ``where``."""
     try:
         return parse(text)

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
-from typing import TypeAlias
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from msgspec import Struct
@@ -111,7 +110,7 @@ class MdnsTarget(Struct, frozen=True, kw_only=True):
         return "mdns"
 
 
-JoinTarget: TypeAlias = Address | DnsTarget | MdnsTarget
+type JoinTarget = Address | DnsTarget | MdnsTarget
 """A value of ``--join``; ``str`` gives its flag syntax. An address is a node or the virtual IP."""
 
 

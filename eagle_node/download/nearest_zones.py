@@ -336,7 +336,7 @@ class NearestZones:
         if refusals and not race.seconds:
             raise refusals[0]
 
-    async def _timings_of(self, node: Address, sample: _Sample) -> AsyncGenerator[Timing, None]:
+    async def _timings_of(self, node: Address, sample: _Sample) -> AsyncGenerator[Timing]:
         credentials = await self._credentials_for(node, sample)
         if node == self._own.address:
             replies = self._probe(sample.blob, credentials)

@@ -184,7 +184,7 @@ class ResumingStream:
         since = self._waits_since
         return 0.0 if since is None else clock.now() - since
 
-    async def _resumed(self) -> AsyncGenerator[ByteStream, None]:
+    async def _resumed(self) -> AsyncGenerator[ByteStream]:
         """A response for the rest, and another one for each error that is thrown in."""
         while True:
             try:

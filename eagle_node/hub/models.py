@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec import Struct
 from yarl import URL
@@ -59,7 +59,6 @@ from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 MAX_FILES = 4096
 """A repository with more files is not listed. Its pages would use up the quota of the API."""
 _HEAD_START_S = 1.0
@@ -257,7 +256,7 @@ class Models:
         last = self._listings.get((reference, client))
         return "" if last is None else last.error
 
-    async def from_listing(
+    async def from_listing[T](
         self,
         reference: HubReference,
         client: HubClient,

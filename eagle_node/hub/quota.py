@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from eagle_node.common.errors import Denied
 from eagle_node.registry.health import retry_after_s
 
-T = TypeVar("T")
 MAX_QUOTA_WAIT_S = 1500.0
 """All waits for one result together: five periods of the public hub's quota. It is less than the
 time that a preheat job may go without progress."""
 
 
-async def retry_at_quota_reset(
+async def retry_at_quota_reset[T](
     attempt: Callable[[], Awaitable[T]], on_wait: Callable[[float], None]
 ) -> T:
     """The result of ``attempt``, which is repeated after each `Denied` with a ``retry_after``.

@@ -6,7 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
-from typing import Self, TypeVar
+from typing import Self
 
 import aiohttp
 import msgspec
@@ -62,7 +62,6 @@ from eagle_node.registry.responses import BlobPermission, Manifest, registry_war
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.trust import Trust
 
-R = TypeVar("R", bound=Reply)
 CALL_TIMEOUT_S = 2 * MAX_SILENCE_S
 """The deadline of a call with one reply, from its first heartbeat. It is longer than the 30 s for
 which the seeder waits for a silent origin. It starts anew while the seeder says that it waits for
@@ -203,7 +202,7 @@ class SeederClient:
 
     async def stream(
         self, node: Address, call: Call, credentials: Credentials
-    ) -> AsyncGenerator[Reply, None]:
+    ) -> AsyncGenerator[Reply]:
         """Wait for a slot at ``node``, then as `replies`."""
         async with (
             self.limit.slot(node) as slot,
@@ -214,7 +213,7 @@ class SeederClient:
 
     async def replies(
         self, slot: Slot, call: Call, credentials: Credentials
-    ) -> AsyncGenerator[Reply, None]:
+    ) -> AsyncGenerator[Reply]:
         """Make a call to the node of ``slot``, and yield its replies. Closing ends the call.
 
         A `Header` has the address at which the node has answered.
@@ -235,7 +234,7 @@ class SeederClient:
                 self.limit.answered(slot)
                 yield reply
 
-    async def _replies(self, node: Address, response: _Response) -> AsyncGenerator[Reply, None]:
+    async def _replies(self, node: Address, response: _Response) -> AsyncGenerator[Reply]:
         self.incompatible.check(str(node), response.headers)
         if response.status != 200:
             raise Unavailable(f"node {node} is no seeder: it answers {response.status}")
@@ -253,7 +252,9 @@ class SeederClient:
                 reply = replace(reply, node=dialled)
             yield reply
 
-    async def _ask(self, node: Address, call: Call, credentials: Credentials, kind: type[R]) -> R:
+    async def _ask[R: Reply](
+        self, node: Address, call: Call, credentials: Credentials, kind: type[R]
+    ) -> R:
         reply = await self._last_reply(node, call, credentials)
         if not isinstance(reply, kind):
             raise Unavailable(f"seeder {node} sent no {kind.__name__}")

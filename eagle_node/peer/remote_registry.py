@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Seque
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import takewhile
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -50,7 +50,6 @@ from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 from eagle_node.upstream.upstreams import Upstreams
 
-T = TypeVar("T", BlobPermission, Manifest)
 MAX_SEEDERS = 2
 """Seeders that are tried before the registry: the owner and one fallback."""
 CHANGED_S = 30.0
@@ -70,11 +69,11 @@ class FileResolverApi(Protocol):
 
     def resolve(
         self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
+    ) -> AsyncGenerator[Heartbeat | FileDigest]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
 
 
-class _Request(Struct, Generic[T]):
+class _Request[T: (BlobPermission, Manifest)](Struct):
     """How one question is put to a seeder and to the registry, and the newest stale answer."""
 
     repository: Repository
@@ -229,7 +228,7 @@ class RegistryViaSeeder(Struct, frozen=True):
         if repository not in self.changed:
             yield from self.order(str(repository))[:MAX_SEEDERS]
 
-    async def _request(self, request: _Request[T]) -> T:
+    async def _request[T: (BlobPermission, Manifest)](self, request: _Request[T]) -> T:
         """Ask the seeders that are left, then the registry."""
         question = request.inquiry.question
         refusals = self.calls.refusals
@@ -252,14 +251,16 @@ class RegistryViaSeeder(Struct, frozen=True):
             request.repository, self._request(request), request.stale_response, _OPTIONAL_S
         )
 
-    async def _ask_seeder(self, request: _Request[T], seeder: Address, sent: Credentials) -> T:
+    async def _ask_seeder[T: (BlobPermission, Manifest)](
+        self, request: _Request[T], seeder: Address, sent: Credentials
+    ) -> T:
         """This node gets no call from itself, so it takes the reports about itself here."""
         if self.calls.forwarding.is_own(seeder):
             for each in self.calls.refusals.take_reports(seeder):
                 self.registry_client.health.reported_served_elsewhere(each)
         return await request.ask(seeder, sent)
 
-    async def _ask_registry(self, request: _Request[T]) -> T:
+    async def _ask_registry[T: (BlobPermission, Manifest)](self, request: _Request[T]) -> T:
         refusals = self.calls.refusals
         inquiry = request.inquiry
         try:
@@ -299,7 +300,7 @@ class FilesViaSeeder(Struct, frozen=True):
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
+    ) -> AsyncGenerator[Heartbeat | FileDigest]:
         """Yield heartbeats, then the file's digest. Raises `Denied` or `Unavailable`."""
         if self.prepare is not None and self.seeder_client.trust.believes_nodes:
             size = file.git_blob.size if file.git_blob else None

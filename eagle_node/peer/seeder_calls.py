@@ -21,7 +21,6 @@ import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -44,7 +43,6 @@ from eagle_node.registry.health import RECENT_S
 from eagle_node.registry.names import Repository
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 MAX_CALLS = 8
 """Calls to one node that wait for its first reply at a time: as many layers as runtimes pull."""
 DENIAL_TTL_S = 10.0
@@ -90,7 +88,7 @@ class SeederCalls:
         self._logged = BoundedDict[tuple[Address, str], None](_MAX_QUESTIONS)
         """The seeders whose failures at a registry are in the log."""
 
-    async def ask(
+    async def ask[T](
         self,
         inquiry: Inquiry,
         call: Callable[[Address, Credentials], Awaitable[T]],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 from msgspec import Struct, field
@@ -52,8 +52,7 @@ from eagle_node.security.trust import Trust
 if TYPE_CHECKING:
     from eagle_node.common.otel import Tracer
 
-C = TypeVar("C", bound=Call)
-Replies = AsyncGenerator[Reply, None]
+Replies = AsyncGenerator[Reply]
 """The replies to one call. An `EagleError` is raised again at the caller."""
 _FIRST_HEARTBEAT_S = 0.05
 """The caller's further calls wait for the first reply (`CallLimit`). With this delay, a caller
@@ -151,7 +150,7 @@ class CallServer(Struct, frozen=True):
     """Heartbeats tell when it waits for an origin. It learns what callers report of origins."""
     _pace: HeartbeatPace = field(default_factory=HeartbeatPace)
 
-    def add(self, kind: type[C], answer: Callable[[C, Caller], Replies]) -> None:
+    def add[C: Call](self, kind: type[C], answer: Callable[[C, Caller], Replies]) -> None:
         """Answer calls of this kind. ``answer`` is closed when the caller has gone."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
@@ -166,7 +165,7 @@ class CallServer(Struct, frozen=True):
 
         self.app.router.add_post(kind.PATH, handle)
 
-    async def _answer(
+    async def _answer[C: Call](
         self,
         request: web.Request,
         response: _Response,
@@ -209,7 +208,7 @@ class CallServer(Struct, frozen=True):
         return Caller(address.host, credentials, self.trust, self.registries, self._pace)
 
 
-async def _read_call(request: web.Request, kind: type[C]) -> C:
+async def _read_call[C: Call](request: web.Request, kind: type[C]) -> C:
     if (request.content_length or MAX_CALL + 1) > MAX_CALL:
         raise Unavailable(f"a call needs a Content-Length of at most {MAX_CALL} bytes")
     body = await request.read()

@@ -97,7 +97,7 @@ class ResolveHandler(Struct, frozen=True):
         await response.write_eof()
         return response
 
-    async def _lines(self, request: web.BaseRequest, file: FileRef) -> AsyncGenerator[bytes, None]:
+    async def _lines(self, request: web.BaseRequest, file: FileRef) -> AsyncGenerator[bytes]:
         trusted = await self.store.trusted(file.name)
         trust_new = request.query.get("accept") == "new"
         try:

@@ -19,7 +19,7 @@ import hashlib
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl
 
 from aiohttp import hdrs, web
@@ -56,8 +56,6 @@ from eagle_node.registry.names import BadName, BlobRef, Repository, oci_error, p
 from eagle_node.registry.redirects import check_redirect
 from eagle_node.registry.responses import error_for_status, is_from_registry
 
-T = TypeVar("T")
-S = TypeVar("S")
 TOKEN_PATH = "/eagle/v1/token/"
 """The registry's name and the id of its token service follow."""
 _UNKNOWN = "unknown"
@@ -180,7 +178,7 @@ class Logins:
                 raise
             return passed
 
-    async def or_challenge(
+    async def or_challenge[T](
         self,
         client: Client,
         fresh: Coroutine[Any, Any, T],
@@ -270,7 +268,7 @@ class Logins:
             return True
         return await self._authorizations.get_stale(_check_of(client), login) is not None
 
-    async def _fresh_or(
+    async def _fresh_or[T, S](
         self,
         client: Client,
         fresh: Coroutine[Any, Any, T],

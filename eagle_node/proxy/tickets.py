@@ -4,28 +4,26 @@ from __future__ import annotations
 
 import secrets
 from functools import partial
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
 from eagle_node.common.budget import Claim, Pace, bytes_of, current_budget
 from eagle_node.common.tasks import Clock, monotonic
 
-T = TypeVar("T")
 _TICKET_BYTES = 1 << 10
 """What a ticket costs beside its value."""
 _IN_USE_S = 600.0
 """A ticket that was used within this time is kept in favour of those that were not."""
 
 
-class _Ticket(Struct, Generic[T]):
+class _Ticket[T](Struct):
     value: T
     claim: Claim
     used_at: float
     has_been_used: bool = False
 
 
-class Tickets(Generic[T]):
+class Tickets[T]:
     """Random names for values in memory. Each expires after ``idle_s`` seconds without a use.
 
     They are charged to `Budget.tickets`. So a host that asks for too many loses its own.

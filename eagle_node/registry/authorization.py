@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, NewType, Protocol, Self, TypeVar
+from typing import Any, ClassVar, NamedTuple, NewType, Protocol, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -47,7 +47,6 @@ from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 
-T = TypeVar("T")
 DENIAL_STATUSES = frozenset({401, 403, 404})
 """Statuses that deny the request. Other errors say nothing about permissions."""
 _REPOSITORY_DENIALS = frozenset({401, 403})
@@ -162,7 +161,7 @@ NO_IMPORTS = Imports()
 class StaleWait(Protocol):
     """Decides when a stale answer replaces one that takes long: see `Waiter.fresh_or_stale`."""
 
-    async def __call__(
+    async def __call__[T](
         self,
         repository: Repository,
         fresh: Coroutine[Any, Any, T],
@@ -173,7 +172,7 @@ class StaleWait(Protocol):
         """The outcome of ``fresh``, or that of ``stale``."""
 
 
-async def _wait_for_fresh(_: Repository, fresh: Coroutine[Any, Any, T], /, *__: object) -> T:
+async def _wait_for_fresh[T](_: Repository, fresh: Coroutine[Any, Any, T], /, *__: object) -> T:
     return await fresh
 
 

@@ -14,7 +14,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -399,10 +399,7 @@ class HasBody(Protocol):
         """The manifest's JSON, as the registry sent it."""
 
 
-M = TypeVar("M", bound=HasBody)
-
-
-class ManifestSelector(Struct, Generic[M], kw_only=True):
+class ManifestSelector[M: HasBody](Struct, kw_only=True):
     """Chooses the manifests of one image for a platform; use it once."""
 
     image: str

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
@@ -39,7 +39,6 @@ from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 MAX_BYTES = 256 << 20
 """Total size of the stored manifests. Most have a few KiB."""
 _MIN_BYTES = 16 << 20
@@ -215,7 +214,7 @@ class ManifestStore(AnswerStore):
             for digest, media_type, accepts in rows or ()
         ]
 
-    async def _in_turn(
+    async def _in_turn[T](
         self, registry: str, use: Callable[[], Awaitable[T]], *, is_read: bool = False
     ) -> T | None:
         """The database's queue has few uses of each registry, so a flood delays no other.

@@ -19,7 +19,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -32,8 +32,6 @@ from eagle_node.registry.names import Repository
 from eagle_node.registry.transport import RegistryRequest, Reply, Transport
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
-S = TypeVar("S")
 Ask = Callable[[], Coroutine[Any, Any, Reply | None]]
 """Sends a request to one server. It returns None, or raises `EagleError`, without a reply."""
 PING_AFTER_S = 2.0
@@ -148,7 +146,7 @@ class Waiter:
     def _head_start_s(self, server: str) -> float:
         return self._ping_after_s if self._health.is_failing(server) else self._transport.timeout_s
 
-    async def fresh_or_stale(
+    async def fresh_or_stale[T, S](
         self,
         repository: Repository,
         fresh: Coroutine[Any, Any, T],

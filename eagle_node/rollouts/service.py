@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from time import thread_time
-from typing import TypeVar
 
 from aiohttp import web
 from msgspec.structs import replace
@@ -37,7 +36,6 @@ from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import decode, encode
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 _SAMPLE_S = (0.047, 0.23)
 """The time between samples grows from the first to the second. Neither is a multiple of a cgroup's
 period of 0.1 s."""
@@ -215,7 +213,7 @@ class RolloutService:
         self._progress.reported(report, now)
         self._interval_s = reply.interval_s
 
-    async def _ask(self, path: str, kind: type[T], body: bytes = b"") -> T:
+    async def _ask[T](self, path: str, kind: type[T], body: bytes = b"") -> T:
         """All nodes ask the same tracker."""
         return await self._tracker.ask_aside(path, kind, body, key=ROLLOUTS_PATH)
 

@@ -26,7 +26,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path, PurePosixPath
-from typing import TypeVar
 
 from eagle_node.cache.disk import PROCESS_LIMITS
 from eagle_node.cache.external import ExternalBlob, FileIdentity, open_below
@@ -59,7 +58,6 @@ from eagle_node.runtimes.external_files import (
     why_unusable,
 )
 
-T = TypeVar("T")
 _REPOSITORY = re.compile(rf"({KINDS})--(.+)")
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 _BLOBS = PurePosixPath("blobs")
@@ -214,7 +212,7 @@ class _Directory:
         """Report that ``path`` is not used."""
         self.skipped.add(self.path / path, why)
 
-    def limited(self, found: Iterator[T], maximum: int, what: str) -> Iterator[T]:
+    def limited[T](self, found: Iterator[T], maximum: int, what: str) -> Iterator[T]:
         """The first ``maximum`` items. It is reported if there are more."""
         yield from islice(found, maximum)
         if next(found, None) is not None:

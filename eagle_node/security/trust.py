@@ -13,19 +13,17 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
 from eagle_node.common.errors import EagleError, Finding, Unavailable, Unreachable, warning
 
-T = TypeVar("T")
-S = TypeVar("S", bound=type[Struct])
 GET_A_KEY = "run eagle-node init on one host, and the line that it prints on the others"
 _FROM_ANYBODY: dict[type, tuple[str, ...]] = {}
 
 
-def from_anybody(*fields: str) -> Callable[[S], S]:
+def from_anybody[S: type[Struct]](*fields: str) -> Callable[[S], S]:
     """Class decorator: these fields of a message are taken from untrusted nodes too.
 
     List a field only if a digest proves it before a client sees it, or if a lie in it costs nothing
@@ -66,7 +64,7 @@ class Trust(enum.Enum):
         """Whether a node that calls is a member. Only a member may cause use of a node's login."""
         return self is Trust.KEY
 
-    def accept(self, message: T) -> T:
+    def accept[T](self, message: T) -> T:
         """As much of another node's ``message`` as counts. Raises `Unavailable` if nothing does."""
         if self.believes_nodes or message is None:
             return message

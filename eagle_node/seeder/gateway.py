@@ -154,7 +154,7 @@ class FileResolver:
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
-    ) -> AsyncGenerator[Heartbeat | FileDigest, None]:
+    ) -> AsyncGenerator[Heartbeat | FileDigest]:
         """Yield a heartbeat each second, then the file's digest."""
         async with background(self.digest_of(file, credentials), name="resolve") as resolving:
             while not (await asyncio.wait([resolving], timeout=0.9 * HEARTBEAT_S))[0]:

@@ -20,7 +20,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import obstore
@@ -127,7 +127,6 @@ class UploadSource:
         return chunk
 
 
-T = TypeVar("T")
 _PART_SIZE = 8 << 20
 """Size of a multipart upload's parts (S3 requires 5 MiB). Smaller blobs take one request."""
 _MAX_PARTS = 9_000
@@ -256,7 +255,7 @@ class ObstoreStorage:
         if left:
             raise Unavailable(f"{name} was truncated while it was read")
 
-    async def _next(self, items: AsyncIterator[T]) -> T | None:
+    async def _next[T](self, items: AsyncIterator[T]) -> T | None:
         """The next item, or None at the end. Raises TimeoutError after a stall."""
         async with clock.timeout(self._stall_s):
             return await anext(items, None)

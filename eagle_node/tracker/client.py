@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 from urllib.parse import urlencode
 
 from msgspec import Struct
@@ -60,7 +60,6 @@ if TYPE_CHECKING:
     from aiohttp import ClientSession
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 _STICKY_S = 60.0
 """How long a blob stays with the tracker that planned it last. If two trackers plan one swarm,
 nodes may wait for each other."""
@@ -318,7 +317,7 @@ class TrackerClient:
         body = encode(TaskClaim(node_id=node, reports=tuple(reports)))
         return await self._call(url, "/v1/preheat-tasks/claim", list[PreheatTask], body)
 
-    async def ask_aside(self, path: str, kind: type[T], body: bytes = b"", *, key: str) -> T:
+    async def ask_aside[T](self, path: str, kind: type[T], body: bytes = b"", *, key: str) -> T:
         """Call the first tracker for ``key`` about something that no pull needs.
 
         A failure starts no back-off, so it moves no plan. Raises `Unavailable`.
@@ -328,7 +327,7 @@ class TrackerClient:
             raise _no_answer(())
         return await self._call(order[0], path, kind, body, backs_off=False)
 
-    async def _ask_first(
+    async def _ask_first[T](
         self,
         path: str,
         kind: type[T],
@@ -400,7 +399,7 @@ class TrackerClient:
                 self._listed[configured] = listed
         return ""
 
-    async def _call(
+    async def _call[T](
         self,
         url: str,
         path: str,
@@ -432,7 +431,7 @@ class TrackerClient:
             raise outcome
         return outcome
 
-    async def _exchange(
+    async def _exchange[T](
         self, url: str, path: str, kind: type[T], body: bytes, wait_s: float, *, backs_off: bool
     ) -> T:
         from aiohttp import ClientError

@@ -11,7 +11,7 @@ import re
 import socket
 import zlib
 from collections.abc import Iterable, Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -59,11 +59,10 @@ Checksum = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Seconds = Annotated[float, Meta(ge=0, lt=1e9)]
 _IPV6 = re.compile(r"[0-9a-fA-F:.]{2,45}(%[\w.-]{1,15})?", re.ASCII)
 """`ipaddress` takes any text as the zone of an address (RFC 4007)."""
-T = TypeVar("T")
 encode = msgspec.json.encode
 
 
-def decode(body: bytes, kind: type[T]) -> T:
+def decode[T](body: bytes, kind: type[T]) -> T:
     """The ``kind`` of message that ``body`` is, its texts made printable, or `Malformed`."""
     if len(body) > MAX_BODY:
         raise Malformed(f"body: longer than {MAX_BODY} bytes")

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from eagle_node.common import clock
 from eagle_node.common.errors import Unavailable, UsageError
@@ -22,7 +22,6 @@ from eagle_node.tracker.tables import SAVE_HOLDINGS, SCHEMA, LookUp, SqlConnecti
 if TYPE_CHECKING:
     import psycopg
 
-T = TypeVar("T")
 _TABLES = "eagle_node_5"
 """The schema. Each change of the tables gets a new one, so that releases run side by side."""
 _CONNECTIONS = 4
@@ -83,11 +82,11 @@ class PostgresEngine:
         for connection in self._connections.values():
             connection.raw.close()
 
-    async def read(self, work: Callable[[SqlConnection], T]) -> T:
+    async def read[T](self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work``, which only reads, in a thread and outside a transaction."""
         return await self._submit(work, is_transaction=False)
 
-    async def write(self, work: Callable[[SqlConnection], T]) -> T:
+    async def write[T](self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work`` in a thread, as one transaction."""
         return await self._submit(work, is_transaction=True)
 
@@ -109,7 +108,7 @@ class PostgresEngine:
 
         return await self.read(work)
 
-    async def _submit(self, work: Callable[[SqlConnection], T], *, is_transaction: bool) -> T:
+    async def _submit[T](self, work: Callable[[SqlConnection], T], *, is_transaction: bool) -> T:
         loop = asyncio.get_running_loop()
         try:
             async with clock.timeout(_ANSWER_S):
@@ -118,7 +117,7 @@ class PostgresEngine:
             self._interrupt()
             raise Unavailable(f"PostgreSQL: no answer within {_ANSWER_S:g} s") from None
 
-    def _use(self, work: Callable[[SqlConnection], T], is_transaction: bool) -> T:
+    def _use[T](self, work: Callable[[SqlConnection], T], is_transaction: bool) -> T:
         """Run ``work`` on this thread's connection, and once more on a new one if that fails.
 
         The server may have ended the connection since its last use, or aborted the transaction.

@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from aiohttp import web
 from msgspec import Struct
@@ -90,8 +90,6 @@ _LARGE_BODY = 64 << 10
 _MAX_LOGGED = 1024
 _MAX_MOVES = 4096
 """Changes of addresses that are remembered."""
-T = TypeVar("T")
-Call = TypeVar("Call", Announcement, PlanRequest)
 
 
 class Caller(Struct, frozen=True, gc=False):
@@ -392,7 +390,9 @@ class TrackerServer:
         reply = self._external_clients.scrape(_raw_query(request))
         return web.Response(body=reply, content_type="text/plain")
 
-    def _with_checked_address(self, call: Call, request: web.Request) -> Call:
+    def _with_checked_address[Call: (Announcement, PlanRequest)](
+        self, call: Call, request: web.Request
+    ) -> Call:
         """The call with an address of its node that peers may dial.
 
         The advertised address counts for callers on loopback, and with the cluster key if a peer
@@ -464,7 +464,7 @@ class TrackerServer:
             await self.expire()
 
 
-async def _decoded(request: web.Request, kind: type[T]) -> T:
+async def _decoded[T](request: web.Request, kind: type[T]) -> T:
     """The message in a request's body."""
     if len(body := await request.read()) > _LARGE_BODY:
         return await asyncio.to_thread(decode, body, kind)

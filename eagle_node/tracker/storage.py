@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Self, TypeVar
+from typing import Self
 
 import msgspec
 from msgspec import Raw, Struct
@@ -39,7 +39,6 @@ from eagle_node.tracker.tables import (
 )
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 MAX_QUEUED = 8_000_000
 """Holdings that may wait to be written: 64 MB."""
 _SHORT_QUEUE = 1000
@@ -322,7 +321,7 @@ class HolderStorage:
         if not self._updates.get(node_id) and node.checksum != tables.UNKNOWN:
             node.checksum = row.checksum
 
-    async def _write(self, work: Callable[[SqlConnection], T]) -> T:
+    async def _write[T](self, work: Callable[[SqlConnection], T]) -> T:
         """Try until the database takes it."""
         while True:
             try:

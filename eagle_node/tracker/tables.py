@@ -16,7 +16,7 @@ from contextlib import AsyncExitStack, suppress
 from itertools import chain, groupby, islice
 from pathlib import Path
 from struct import unpack
-from typing import Annotated, Any, Protocol, Self, TypeVar
+from typing import Annotated, Any, Protocol, Self
 
 import msgspec
 from msgspec import Meta, Struct
@@ -26,7 +26,6 @@ from eagle_node.common.values import Digest, NodeId
 from eagle_node.tracker.messages import MAX_BLOBS, Announcement, NodeInfo, decode, encode
 from eagle_node.tracker.nodes import location_of
 
-T = TypeVar("T")
 MAX_NEAR = 32
 """Holders that a look-up reads on each side of a location."""
 UNKNOWN = -1
@@ -136,10 +135,10 @@ class Engine(Protocol):
 
     async def __aexit__(self, *_: object) -> None: ...
 
-    async def read(self, work: Callable[[SqlConnection], T]) -> T:
+    async def read[T](self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work``, which only reads."""
 
-    async def write(self, work: Callable[[SqlConnection], T]) -> T:
+    async def write[T](self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work`` in a transaction."""
 
     async def look_up(self, look_ups: Sequence[LookUp]) -> list[list[str]]:
@@ -288,7 +287,7 @@ def _json(value: object) -> str:
     return encode(value).decode()
 
 
-def _chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def _chunks[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
@@ -331,11 +330,11 @@ class SqliteEngine:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
-    async def read(self, work: Callable[[SqlConnection], T]) -> T:
+    async def read[T](self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work``, which only reads. A database in a file has its own connection for that."""
         return await self._reader.read(lambda connection: work(_SqliteConnection(connection)))
 
-    async def write(self, work: Callable[[SqlConnection], T]) -> T:
+    async def write[T](self, work: Callable[[SqlConnection], T]) -> T:
         """Run ``work`` in the writer's thread, as one transaction."""
         return await self._writer.write(lambda connection: work(_SqliteConnection(connection)))
 

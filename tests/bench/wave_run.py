@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from eagle_node.common.tasks import background
 from tests.bench import sink
@@ -41,8 +41,6 @@ SETTLE_S = 2.0
 """Seconds after a wave for which the CPU time of nodes that are not yet idle counts."""
 CORE_S_PER_IMAGE = 0.5
 """With a CPU limit it also gets the time in which its node has so much CPU time for each image."""
-
-T = TypeVar("T")
 
 
 class PullFailed(Exception):
@@ -395,7 +393,7 @@ def first_line(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}".splitlines()[0]
 
 
-async def _in_batches(start: Callable[[int], Coroutine[Any, Any, T]], indices: range) -> list[T]:
+async def _in_batches[T](start: Callable[[int], Coroutine[Any, Any, T]], indices: range) -> list[T]:
     tasks = []
     for first in range(0, len(indices), AT_ONCE):
         async with asyncio.TaskGroup() as group:

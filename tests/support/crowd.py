@@ -157,7 +157,7 @@ class CrowdHost:
         name = BlobName.of(BlobRef(_REPOSITORY, Digest(blob.digest)))
         return FetchCall(blob=name, node=self.info, accepts_referral=True)
 
-    async def _replies(self, seeder: Node, call: FetchCall) -> AsyncGenerator[Reply, None]:
+    async def _replies(self, seeder: Node, call: FetchCall) -> AsyncGenerator[Reply]:
         began = time.monotonic()
         async with aclosing(self._client.stream(_peer_port(seeder), call, ANONYMOUS)) as replies:
             async for reply in replies:

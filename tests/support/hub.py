@@ -19,7 +19,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import PurePosixPath
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from urllib.parse import quote, unquote
 
 from aiohttp import web
@@ -28,7 +28,6 @@ from tests.support import MIB, http
 from tests.support.layers import random_bytes
 from tests.support.netns import Host
 
-H = TypeVar("H", bound="Hub")
 TOKEN = "hf_reader"
 Access = Literal["public", "gated", "private"]
 ObjectFormat = Literal["sha1", "sha256"]
@@ -462,7 +461,7 @@ def running_hub(*, on: Host | None = None, prefix: str = "") -> AbstractAsyncCon
 
 
 @asynccontextmanager
-async def serving_hub(hub: H, *, on: Host | None = None) -> AsyncIterator[H]:
+async def serving_hub[H: Hub](hub: H, *, on: Host | None = None) -> AsyncIterator[H]:
     """Serve ``hub`` and its storage during the block."""
     namespace = on.namespace if on else None
     async with (

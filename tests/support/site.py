@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tests.support.images import Image, push
 from tests.support.netns import Network, network
@@ -16,11 +16,8 @@ from tests.support.origin import Origin, scripted_origin
 from tests.support.pulls import REPOSITORY
 from tests.support.registry import Registry, docker_registry
 
-R = TypeVar("R", bound=Registry | Origin)
-T = TypeVar("T")
 
-
-class Site(Generic[R]):
+class Site[R: Registry | Origin]:
     """A registry and the nodes that a test starts. All stop when the site closes."""
 
     def __init__(
@@ -44,7 +41,7 @@ class Site(Generic[R]):
         assert self._net is not None, "this site is on loopback"
         return self._net
 
-    async def enter(self, context: AbstractAsyncContextManager[T]) -> T:
+    async def enter[T](self, context: AbstractAsyncContextManager[T]) -> T:
         """Start something that runs until the site closes."""
         return await self.stack.enter_async_context(context)
 

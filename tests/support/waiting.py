@@ -6,11 +6,9 @@ import asyncio
 import inspect
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 MAX_INTERVAL_S = 0.5
-
-T = TypeVar("T")
 
 
 class TimedOut(AssertionError):
@@ -18,7 +16,7 @@ class TimedOut(AssertionError):
 
 
 @overload
-async def until(
+async def until[T](
     fact: Callable[[], Awaitable[T | None]],
     *,
     what: str = ...,
@@ -26,7 +24,7 @@ async def until(
     interval: float = ...,
 ) -> T: ...
 @overload
-async def until(
+async def until[T](
     fact: Callable[[], T | None], *, what: str = ..., timeout: float = ..., interval: float = ...
 ) -> T: ...
 async def until(
@@ -54,7 +52,7 @@ async def until(
         raise TimedOut(f"waited {timeout:g} s for {what}") from None
 
 
-async def until_value(
+async def until_value[T](
     read: Callable[[], Awaitable[T]],
     fact: Callable[[T], object],
     *,

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from time import monotonic
-from typing import Any, ClassVar, Generic, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from textual.actions import SkipAction
 from textual.app import App, ComposeResult
@@ -31,8 +31,6 @@ from eagle_tui.palette import DARK, LIGHT, palettes
 from eagle_tui.text import NEEDS_ROOT
 from eagle_tui.widgets import Canvas, Column, VirtualTable, set_subtitle
 
-T = TypeVar("T")
-R = TypeVar("R")
 Command = tuple[str, str, Callable[[], Any]]
 """An entry of the command palette: title, help and callback."""
 _FRAME_S = 0.25
@@ -87,7 +85,7 @@ class Page(Vertical):
             canvas.redraw()
 
 
-class TablePage(Page, Generic[T]):
+class TablePage[T](Page):
     """A page with one table of ``T``. Enter runs ``action_open``."""
 
     @property
@@ -133,7 +131,9 @@ class TablePage(Page, Generic[T]):
 
         self.run_worker(run(), name=name)
 
-    def ask(self, dialog: Dialog[R], name: str, then: Callable[[R], Awaitable[str | None]]) -> None:
+    def ask[R](
+        self, dialog: Dialog[R], name: str, then: Callable[[R], Awaitable[str | None]]
+    ) -> None:
         """Show ``dialog``. Unless it is cancelled, `request` ``then`` with its result."""
 
         def answered(answer: R | None) -> None:
@@ -153,7 +153,7 @@ class TablePage(Page, Generic[T]):
         self.notify(f"copied {key[:40]}{'…' if len(key) > 40 else ''}", markup=False)
 
 
-class SearchPage(TablePage[T]):
+class SearchPage[T](TablePage[T]):
     """A page with a search field, which ``/`` opens and Escape clears."""
 
     BINDINGS: ClassVar[list[BindingType]] = [

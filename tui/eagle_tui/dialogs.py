@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from itertools import zip_longest
 from textwrap import wrap
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from rich.table import Table
 from rich.text import Text
@@ -27,13 +27,12 @@ from eagle_tui.node_state import error_text
 from eagle_tui.text import Line, Style, fit, line, plain
 from eagle_tui.widgets import Canvas, set_subtitle, set_title
 
-R = TypeVar("R")
 Facts = Iterable[tuple[str, str]]
 """Labels and their values."""
 _POLL_S = 1.0
 
 
-class Dialog(ModalScreen[R]):
+class Dialog[R](ModalScreen[R]):
     """Shows ``box`` over the page. The result is None if the user cancels."""
 
     def __init__(self, box: Widget, title: str, subtitle: str | None = None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from rich.segment import Segment
 from rich.style import Style as RichStyle
@@ -19,8 +19,6 @@ from textual.widget import Widget
 
 from eagle_tui.palette import palettes
 from eagle_tui.text import Line, Style, fit, line
-
-T = TypeVar("T")
 
 
 class Canvas(Widget):
@@ -84,7 +82,7 @@ def _strip(widget: Widget, of: Line, *, is_current: bool = False) -> Strip:
 
 
 @dataclass(frozen=True, slots=True)
-class Column(Generic[T]):
+class Column[T]:
     """A column of a `VirtualTable`."""
 
     title: str
@@ -106,7 +104,7 @@ class Column(Generic[T]):
     """On a narrow screen, the column with the highest value is hidden first; 0: never."""
 
 
-def number_column(
+def number_column[T](
     title: str, cells: int, value: Callable[[T], Any], text: Callable[[Any], str], drop: int = 0
 ) -> Column[T]:
     """A column that shows each row's ``value`` as ``text``, and sorts by it. None counts as 0."""
@@ -115,7 +113,7 @@ def number_column(
     )
 
 
-def arrange(columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], int]]:
+def arrange[T](columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], int]]:
     """The columns that fit into ``cells``, with their widths; each has a cell on both sides."""
     shown = list(columns)
     left = cells - 1 - sum(column.cells + 1 for column in shown)
@@ -135,7 +133,7 @@ def arrange(columns: Sequence[Column[T]], cells: int) -> list[tuple[Column[T], i
     return list(zip(shown, widths, strict=True))
 
 
-class VirtualTable(ScrollView, Generic[T], can_focus=True):
+class VirtualTable[T](ScrollView, can_focus=True):
     """Rows of ``T`` under a line of headings, with a cursor that stays on its row's ``key``."""
 
     BINDINGS: ClassVar[list[BindingType]] = [

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -27,7 +26,6 @@ from eagle_node.cluster.raft.messages import (
 )
 from eagle_node.common.ticks import TICK_S, tick_within
 
-N = TypeVar("N", int, float)
 _MAX_ENTRIES = 64
 """Per message."""
 MAX_SETTINGS = 256
@@ -244,7 +242,7 @@ class Leadership:
         configuration = self.log.configuration
         return {each.member for each in configuration.voters + configuration.learners} - {self.me}
 
-    def _of_majority(self, own: N, value: Callable[[FollowerProgress], N]) -> N:
+    def _of_majority[N: (int, float)](self, own: N, value: Callable[[FollowerProgress], N]) -> N:
         """The highest value that a majority of the voters has reached."""
         values = [
             own if voter.member == self.me else value(self.progress[voter.member])

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import socket
 from contextlib import suppress
-from typing import Annotated, ClassVar, NewType, TypeVar
+from typing import Annotated, ClassVar, NewType
 
 import msgspec
 from msgspec import Meta, Struct
@@ -45,11 +45,10 @@ Checksum = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Text = Annotated[str, Meta(max_length=255)]
 Roles = tuple[Annotated[str, Meta(pattern=r"\A[a-z-]{1,32}\Z")], ...]
-T = TypeVar("T")
 encode = msgspec.msgpack.encode
 
 
-def decode(data: bytes, kind: type[T]) -> T:
+def decode[T](data: bytes, kind: type[T]) -> T:
     """Decode a message of type ``kind``; raises `Malformed`."""
     try:
         return msgspec.msgpack.decode(data, type=kind)

@@ -10,14 +10,11 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
 from eagle_node.cluster.swim.messages import MAX_ACCUSERS, RawId
 from eagle_node.common.ticks import IDLE_TICK_S
-
-K = TypeVar("K", bound=Hashable)
 
 
 class SwimTiming(Struct, frozen=True, kw_only=True):
@@ -110,7 +107,7 @@ class Suspicion:
         return self.accusers != before
 
 
-class Timers(Generic[K]):
+class Timers[K: Hashable]:
     """At most one deadline for each key."""
 
     def __init__(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 import pytest
 
@@ -24,7 +24,6 @@ from eagle_node.common.tasks import (
 from eagle_node.common.threads import start_thread
 from tests.unit.common.virtual_time import run_virtually
 
-P = ParamSpec("P")
 RATE = 1_000_000
 CHUNK = 64 << 10
 
@@ -118,7 +117,7 @@ class Flights:
         return caller
 
 
-def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def in_virtual_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     return wraps(test)(lambda *args, **named: run_virtually(test(*args, **named)))
 
 

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from eagle_node.common import clock
-
-T = TypeVar("T")
 
 _TURN_S = 1e-7
 """Minimum duration of a loop iteration, so that every wait ends."""
@@ -43,7 +41,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return 0.0
 
 
-def run_virtually(main: Coroutine[Any, Any, T]) -> T:
+def run_virtually[T](main: Coroutine[Any, Any, T]) -> T:
     """Run ``main``; ``asyncio.get_running_loop().time`` is its clock, also for `clock`."""
     loop = VirtualLoop()
     with clock.replaced_by(loop), asyncio.Runner(loop_factory=lambda: loop) as runner:

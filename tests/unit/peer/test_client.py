@@ -84,7 +84,7 @@ async def fetch_all(client: SeederClient, seeder: Address) -> list[Reply]:
     return [each async for each in client.stream(seeder, FETCH, RIGHT) if each != Heartbeat()]
 
 
-async def fetch_first(client: SeederClient, seeder: Address) -> AsyncGenerator[Reply, None]:
+async def fetch_first(client: SeederClient, seeder: Address) -> AsyncGenerator[Reply]:
     """A stream whose first reply has arrived."""
     replies = client.stream(seeder, FETCH, RIGHT)
     assert await anext(replies) == FIRST

@@ -76,7 +76,7 @@ class Gateway(RegistryApi):
         found = await self.check_blob(BLOB, query.credentials)
         return Manifest(digest=BLOB.digest, body=b"{}", size=found.size)
 
-    async def resolve(self, _: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
+    async def resolve(self, _: FileRef, credentials: Credentials) -> AsyncGenerator[Any]:
         yield Heartbeat(received=1)
         if await self.check_blob(BLOB, credentials) is not None:
             yield FOUND
@@ -107,7 +107,7 @@ class Seeders(list[Gateway]):
 
     async def stream(
         self, seeder: Address, call: ResolveCall, credentials: Credentials
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         file = FileRef(call.registry, call.url_path)
         async for each in self[SEEDERS.index(seeder)].resolve(file, credentials):
             yield Resolved(digest=each.digest, size=each.size) if each == FOUND else each

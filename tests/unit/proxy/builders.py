@@ -54,7 +54,7 @@ class ScriptedResolver:
 
     replies: list[Heartbeat | FileDigest | EagleError] = field(default_factory=list)
 
-    async def resolve(self, file: FileRef, credentials: Credentials) -> AsyncGenerator[Any, None]:
+    async def resolve(self, file: FileRef, credentials: Credentials) -> AsyncGenerator[Any]:
         for each in self.replies:
             if isinstance(each, EagleError):
                 raise each

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -21,7 +20,6 @@ from eagle_node.registry.credentials import (
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest
 
-T = TypeVar("T")
 ALICE, BOB = ClientCredentials("Basic a"), ClientCredentials("Basic b")
 DOWN = Unavailable("down")
 MANIFEST = Manifest(digest=digest_of(b"{}"), media_type="a/b", size=2, body=b"{}")
@@ -73,7 +71,7 @@ class Source(RegistryApi):
             raise denied(405)
         return replace(found, body=b"") if query.method == "HEAD" else found
 
-    async def _answer(self, method: str, result: T) -> T:
+    async def _answer[T](self, method: str, result: T) -> T:
         self.methods.append(method)
         await asyncio.sleep(0)
         if self.error is not None:

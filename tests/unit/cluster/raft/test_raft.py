@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from random import Random
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -27,7 +26,6 @@ from eagle_node.cluster.raft.raft import Raft, RaftRole, Ready
 from eagle_node.common.ticks import TICK_S
 from tests.unit.cluster.raft.builders import TIMING, entry, member, voters
 
-M = TypeVar("M")
 WRITE = SetSetting("k", "v")
 AT = 15 * TICK_S
 """When the votes of an election arrive."""
@@ -58,7 +56,7 @@ def tick(target: Raft, now: float) -> Ready:
     return target.ready(now)
 
 
-def sent(ready: Ready, kind: type[M]) -> list[M]:
+def sent[M](ready: Ready, kind: type[M]) -> list[M]:
     return [message for _, message in ready.messages if isinstance(message, kind)]
 
 

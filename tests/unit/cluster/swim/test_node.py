@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from itertools import permutations
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -47,7 +46,6 @@ from eagle_node.cluster.swim.transport import OVERHEAD
 from eagle_node.common.net import Address
 from eagle_node.common.ticks import IDLE_TICK_S
 
-T = TypeVar("T")
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 OWN = RawId(bytes(16))
 """Node 0 is the one under test."""
@@ -123,16 +121,16 @@ class Driver:
         self.now += seconds
         self._record(self.swim.tick(self.now))
 
-    def run_until_sent(self, kind: type[T]) -> tuple[int, T]:
+    def run_until_sent[T](self, kind: type[T]) -> tuple[int, T]:
         """The receiver of the first message of a kind, and the message."""
         while not self.sent(kind):
             self.stall(self.swim.due - self.now)
         return self.sent(kind)[0]
 
-    def of_kind(self, kind: type[T]) -> list[T]:
+    def of_kind[T](self, kind: type[T]) -> list[T]:
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
-    def sent(self, kind: type[T]) -> list[tuple[int, T]]:
+    def sent[T](self, kind: type[T]) -> list[tuple[int, T]]:
         """The sent messages of one kind, each with the number of its receiver."""
         return [
             (each.to.port - 1000, each.packet.message)
