@@ -188,19 +188,12 @@ def _kept_listeners(parts: Parts, config: Config) -> dict[str, socket.socket]:
 
 async def _work(parts: Parts, *ends: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Run the node's tasks until one of ``ends`` returns."""
-    try:
-        async with asyncio.TaskGroup() as tasks:
-            running = [tasks.create_task(work(), name=name) for name, work in parts.work.items()]
-            waiting = [tasks.create_task(end()) for end in ends]
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            for each in (*running, *waiting):
-                each.cancel()
-    except asyncio.CancelledError:
-        # Python 3.11.2 (Debian 12) lets timeouts end in CancelledError while a task counts as
-        # cancelled, and what closes now has timeouts.
-        if (task := asyncio.current_task()) is not None:
-            task.uncancel()
-        raise
+    async with asyncio.TaskGroup() as tasks:
+        running = [tasks.create_task(work(), name=name) for name, work in parts.work.items()]
+        waiting = [tasks.create_task(end()) for end in ends]
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        for each in (*running, *waiting):
+            each.cancel()
 
 
 async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:

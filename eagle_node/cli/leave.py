@@ -201,16 +201,16 @@ def _delete_data(data_dir: Path) -> None:
     is_own = data_dir.name == "eagle-node"
     for path in data_dir.iterdir() if is_own else data_dir.glob("cache"):
         if is_directory(path) and not path.is_symlink():
-            shutil.rmtree(path, onerror=_ignore_mount_point)
+            shutil.rmtree(path, onexc=_ignore_mount_point)
         else:
             path.unlink()
     rest = "" if is_own else "; delete its other files yourself"
     print(f"{data_dir}: the cache is deleted{rest}")
 
 
-def _ignore_mount_point(_: object, __: str, failure: tuple[object, BaseException, object]) -> None:
-    if getattr(failure[1], "errno", None) != errno.EBUSY:
-        raise failure[1]
+def _ignore_mount_point(_: object, __: str, error: BaseException) -> None:
+    if getattr(error, "errno", None) != errno.EBUSY:
+        raise error
 
 
 def _delete(path: Path) -> None:

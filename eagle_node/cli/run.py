@@ -180,8 +180,8 @@ def _configure_logging(config: Config) -> None:
 def is_no_lost_connection(record: logging.LogRecord) -> bool:
     """A log filter for what asyncio says of a lost connection, whose owner hears of the loss.
 
-    It warns of each reply to the messages that had arrived before. And Python 3.11 ends a TLS
-    connection twice if it is reset while writing resumes; the second time fails.
+    It warns of each reply to the messages that had arrived before. And Python 3.13.0 ends a TLS
+    connection twice if it is reset while writing resumes; the second time fails (gh-156512).
     """
     if record.msg == "socket.send() raised exception.":
         return False

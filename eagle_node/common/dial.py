@@ -336,11 +336,9 @@ def client_tls_context(ca_file: Path | None) -> ssl.SSLContext:
     It verifies a server as clients in Go do, such as container runtimes and etcdctl.
     """
     context = ssl.create_default_context(cafile=ca_file)
-    # From 3.13 on Python refuses certificates that break RFC 5280 in a detail, such as those of
-    # private authorities without an Authority Key Identifier.
+    # Python refuses certificates that break RFC 5280 in a detail, such as those of private
+    # authorities without an Authority Key Identifier.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    # Before 3.13 it requires a root. Go ends a chain at any trusted certificate.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 

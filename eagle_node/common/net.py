@@ -343,7 +343,7 @@ def is_local(host: str) -> bool:
 async def stop_accepting(server: asyncio.Server) -> None:
     """Close a server after its accepted connections are set up.
 
-    CPython 3.11 leaks a socket that is accepted in the loop iteration in which the server closes:
+    asyncio leaks a socket that is accepted in the loop iteration in which the server closes:
     `Server._attach` fails.
     """
     loop = asyncio.get_running_loop()

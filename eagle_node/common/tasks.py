@@ -124,7 +124,7 @@ class Subtasks:
     """Tasks that end with the block of this async context manager.
 
     The first failure cancels the block and the other tasks, and is raised as it is. A cancellation
-    from outside comes before it: `asyncio.TaskGroup` loses that one before Python 3.13.
+    from outside comes before it. `asyncio.TaskGroup` would wait for its tasks, and raise a group.
     """
 
     def __init__(self) -> None:

@@ -615,7 +615,7 @@ def _parse_proxy_url(text: str) -> str:
 
 def _parse_lease_store(text: str) -> EtcdOption:
     """Errors omit the text: it may hold a password."""
-    # urlsplit() refuses IPv6 addresses in a list of members since Python 3.13.
+    # urlsplit() refuses IPv6 addresses in a list of members.
     kind, _, rest = text.partition("://")
     place, _, query = rest.partition("?")
     credentials, _, members = place.removesuffix("/").rpartition("@")

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 
 import msgspec
 from msgspec import Struct, structs
@@ -559,8 +559,8 @@ def _roots(file: BlobFile, run: ByteRange) -> list[Root]:
 
 
 def _in_replies(roots: Sequence[Root]) -> Iterator[Roots]:
-    for first in range(0, len(roots), MAX_ROOTS):
-        yield Roots(roots=tuple(roots[first : first + MAX_ROOTS]))
+    for some in batched(roots, MAX_ROOTS, strict=False):
+        yield Roots(roots=some)
 
 
 class RangeReaders:

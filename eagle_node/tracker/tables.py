@@ -11,9 +11,9 @@ import re
 import sqlite3
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
-from itertools import chain, groupby, islice
+from itertools import batched, chain, groupby, islice
 from pathlib import Path
 from struct import unpack
 from typing import Annotated, Any, Protocol, Self
@@ -209,7 +209,9 @@ def save_nodes(
     saved: dict[NodeId, NodeRow] = {}
     groups: list[tuple[str, int, int, str]] = []
     # All trackers lock nodes in the same order, so they do not deadlock.
-    for some in _chunks(sorted(nodes, key=lambda each: each[0].node_id), _NODES_PER_STEP):
+    for some in batched(
+        sorted(nodes, key=lambda each: each[0].node_id), _NODES_PER_STEP, strict=False
+    ):
         connection.execute_with(SAVE_NODES, [(info.node_id, _json(info)) for info, _ in some])
         ((text,),) = connection.execute_with(READ_NODES, [(info.node_id,) for info, _ in some])
         with parsing_rows():
@@ -285,10 +287,6 @@ def _drop(
 
 def _json(value: object) -> str:
     return encode(value).decode()
-
-
-def _chunks[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
-    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 _OLD_TABLES = ("torrent", "holding", "blob", "node", "node_blobs")
@@ -375,7 +373,7 @@ class _SqliteConnection:
         self, query: str, rows: Sequence[tuple[Any, ...]], /, *values: object
     ) -> list[tuple[Any, ...]]:
         found: list[tuple[Any, ...]] = []
-        for some in _chunks(rows, _MAX_ROWS):
+        for some in batched(rows, _MAX_ROWS, strict=False):
             row = f"({', '.join('?' * len(some[0]))})"
             table = "VALUES " + ", ".join([row] * len(some))
             found += self.execute(query.format(table), [*chain(*some), *values])

@@ -39,7 +39,6 @@ FORK_EVENT = "tests.fork"
 """The audit event of `fork`. Python raises none for a fork server."""
 PR_SET_PDEATHSIG = 1
 """prctl(2)."""
-CLONE_NEWNS = 0x20000
 MS_BIND, MS_REC, MS_PRIVATE = 1 << 12, 1 << 14, 1 << 18
 """unshare(2), mount(2)."""
 
@@ -114,7 +113,7 @@ def _main(
     libc = ctypes.CDLL(None)
     libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if etc is not None:
-        assert libc.unshare(CLONE_NEWNS) == 0
+        os.unshare(os.CLONE_NEWNS)
         assert libc.mount(None, b"/", None, MS_REC | MS_PRIVATE, None) == 0
         assert libc.mount(bytes(etc), b"/etc", None, MS_BIND, None) == 0
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import email
 import hashlib
 import json
@@ -19,9 +18,6 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 from yarl import URL
-
-CLONE_NEWNET = 0x40000000
-"""setns(2): the descriptor is a network namespace."""
 
 
 class BadAnswer(AssertionError):
@@ -202,15 +198,8 @@ def entered(namespace: str | None) -> Iterator[None]:
         open("/proc/thread-self/ns/net", "rb") as home,
         open(f"/run/netns/{namespace}", "rb") as to,
     ):
-        _setns(to.fileno())
+        os.setns(to, os.CLONE_NEWNET)
         try:
             yield
         finally:
-            _setns(home.fileno())
-
-
-def _setns(descriptor: int) -> None:
-    """setns(2), which `os` has only from Python 3.12 on."""
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+            os.setns(home, os.CLONE_NEWNET)

@@ -13,18 +13,11 @@ The namespaces end with their last process. Without root, only the environment i
 
 from __future__ import annotations
 
-import ctypes
 import os
 import shutil
 import subprocess
 import tempfile
 from multiprocessing.util import get_temp_dir
-
-CLONE_NEWNS = 0x00020000
-CLONE_NEWUTS = 0x04000000
-CLONE_NEWIPC = 0x08000000
-CLONE_NEWNET = 0x40000000
-"""unshare(2)."""
 
 KEPT = ("PATH", "TERM")
 """Environment variables that tests and their children keep, besides pytest's own."""
@@ -61,10 +54,10 @@ def isolate() -> None:
     _clean_environment()
     if os.geteuid() != 0:
         return
-    flags = CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWNET
-    if ctypes.CDLL(None, use_errno=True).unshare(flags):
-        number = ctypes.get_errno()
-        raise OSError(number, f"no namespaces for the tests: {os.strerror(number)}")
+    try:
+        os.unshare(os.CLONE_NEWNS | os.CLONE_NEWUTS | os.CLONE_NEWIPC | os.CLONE_NEWNET)
+    except OSError as error:
+        raise OSError(error.errno, f"no namespaces for the tests: {error.strerror}") from error
     subprocess.run(["sh", "-euc", SCRIPT], check=True)
     tempfile.tempdir = "/run"
     get_temp_dir()  # of `multiprocessing`, which workers of pytest-xdist do not remove

@@ -16,7 +16,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.support import ROOT
-from tests.support.isolation import CLONE_NEWNS
 
 NOBODY = 65534
 OTHER = 4711
@@ -58,8 +57,7 @@ def _show(directories: list[Path]) -> None:
 
 
 def _main(uid: str, *argv: str) -> None:
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
-        raise OSError(ctypes.get_errno(), "no mount namespace")
+    os.unshare(os.CLONE_NEWNS)
     _mount("", Path("/"), flags=_MS_PRIVATE_TREE)
     project = [str(each) for each in ROOT.iterdir() if each.is_dir()]  # ROOT may be closed too
     _show([Path(each).resolve() for each in (sys.base_prefix, sys.prefix, *project)])

@@ -41,11 +41,12 @@ async def test_status_signals_and_json_log_of_a_real_node(tmp_path: Path) -> Non
     assert not any("Traceback" in line["message"] for line in lines)
 
 
-async def test_the_demo_succeeds() -> None:
-    """Three nodes pull an image at once."""
+@pytest.mark.parametrize("transports", ["http bittorrent" if HAS_LIBTORRENT else "http"])
+async def test_the_demo_succeeds(transports: str) -> None:
+    """Three nodes pull an image at once, by each transport that this Python has."""
     done = await run([*EAGLE_NODE, "demo", "--size", "8M", "--json"])
     runs = json.loads(done.stdout)["runs"]
-    assert [each["transport"] for each in runs] == ["http", "bittorrent"][: 1 + HAS_LIBTORRENT]
+    assert [each["transport"] for each in runs] == transports.split()
     assert all([node["digests_right"] for node in each["nodes"]] == [6, 6, 6] for each in runs)
     assert re.search(r"node 3 .* s +6 of 6\W+all .* s +18", done.stderr)
     assert "all digests match, and the registry sent each layer once" in done.stderr

@@ -71,8 +71,6 @@ async def test_settings_above_the_size_limit_are_refused(leader: RaftLeases) -> 
 
 
 async def test_a_request_is_cancelled_even_as_its_response_arrives(leader: RaftLeases) -> None:
-    """`asyncio.wait_for` of Python 3.11 would lose this cancellation."""
-
     def cancel(state: LeaseStatus) -> None:
         if state.settings:
             request.cancel()

@@ -74,13 +74,8 @@ def test_a_response_that_is_not_http_gives_a_one_line_error() -> None:
 
 
 @pytest.mark.parametrize("own", [True, False])
-def test_python_is_not_stricter_than_container_runtimes(
-    own: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Python 3.13 makes contexts strict by default. This test does so on any version."""
-    strict = ssl.create_default_context()
-    strict.verify_flags |= ssl.VERIFY_X509_STRICT
-    monkeypatch.setattr(ssl, "create_default_context", lambda cafile: strict)
+def test_python_is_not_stricter_than_container_runtimes(own: bool) -> None:
+    assert ssl.create_default_context().verify_flags & ssl.VERIFY_X509_STRICT
     context = tls_context(RegistryConfig(name="r.test", url=""), own=own)
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
