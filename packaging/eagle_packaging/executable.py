@@ -8,7 +8,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from eagle_packaging.place import NAME, PYTHONS, BuildError, Place, run
+from eagle_packaging.place import NAME, PACKAGED_PYTHON, BuildError, Place, run
 from eagle_packaging.wheels import fetch_wheels, unpack
 
 HERE = Path(__file__).parent
@@ -22,8 +22,10 @@ def build_executable(place: Place, wheel: Path) -> tuple[Path, Path]:
     """
     place.make_native("the single executable")
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    if python not in PYTHONS:
-        raise BuildError(f"this is Python {python}; build with one of {', '.join(PYTHONS)}")
+    if python != PACKAGED_PYTHON:
+        raise BuildError(
+            f"this is Python {python}; build with {PACKAGED_PYTHON}, which has libtorrent"
+        )
     site = _site(place, [*fetch_wheels(place, python), wheel])
     out = place.work / "pyinstaller"
     work = place.work / "pyinstaller-work"

@@ -6,6 +6,8 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from packaging.markers import Marker
+
 LOCK = "requirements.lock"
 """The runtime dependencies, including the extra ``otel``."""
 
@@ -30,12 +32,32 @@ def normalized(name: str) -> str:
 
 def parse_lock(text: str) -> list[Pin]:
     """All packages of a file that ``make lock`` wrote, in its order."""
-    return list(map(_parse_pin, re.split(r"^(?=[A-Za-z0-9])", text, flags=re.MULTILINE)[1:]))
+    return list(map(_parse_pin, _blocks(text)))
+
+
+def lock_for(text: str, python: str) -> str:
+    """The packages of a lock file for that version of Python, without their markers.
+
+    ``pip download --python-version`` would evaluate markers for the Python that pip runs on.
+    """
+    versions = {"python_version": python, "python_full_version": f"{python}.0"}
+    kept = []
+    for block in _blocks(text):
+        head, _, rest = block.partition(" \\\n")
+        pin, _, marker = head.partition(" ; ")
+        if not marker or Marker(marker).evaluate(versions):
+            kept.append(f"{pin} \\\n{rest}")
+    return "".join(kept)
 
 
 def runtime_pins(root: Path) -> list[Pin]:
     """The runtime dependencies, sorted by name."""
     return parse_lock((root / LOCK).read_text())
+
+
+def _blocks(text: str) -> list[str]:
+    """The lines of each package."""
+    return re.split(r"^(?=[A-Za-z0-9])", text, flags=re.MULTILINE)[1:]
 
 
 def _project_name(requirement: str) -> str:

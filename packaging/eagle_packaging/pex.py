@@ -10,6 +10,7 @@ import json
 import re
 import shutil
 import sys
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -23,17 +24,29 @@ def build_pex(place: Place, wheel: Path) -> Path:
     wheels = place.work / "pex-wheels"
     shutil.rmtree(wheels, ignore_errors=True)
     wheels.mkdir(parents=True)
-    for path in [*(path for paths in fetch_all(place).values() for path in paths), wheel]:
+    by_python = {python: [*paths, wheel] for python, paths in fetch_all(place).items()}
+    for path in chain.from_iterable(by_python.values()):
         shutil.copy(path, wheels)
-    requirements = sorted({pinned(path) for path in wheels.iterdir()})
     argv: list[str | Path] = [sys.executable, "-m", "pex", "--disable-cache"]
-    argv += ["--pre-resolved-dists", wheels, "--intransitive", *requirements]
+    argv += ["--pre-resolved-dists", wheels, "--intransitive", *requirements(by_python)]
     argv += [f"--complete-platform={json.dumps(platform(each, place.arch))}" for each in PYTHONS]
     argv += ["--python-shebang", "/usr/bin/env python3", "--script", "eagle-node"]
     argv += ["--no-compile", "--output-file", target]
     run(argv, epoch=place.epoch)
     target.chmod(0o755)
     return target
+
+
+def requirements(wheels: dict[str, list[Path]]) -> list[str]:
+    """Each project's pin, with a marker if only some versions of Python have a wheel of it."""
+    pythons: dict[str, list[str]] = {}
+    for python, paths in wheels.items():
+        for path in paths:
+            pythons.setdefault(pinned(path), []).append(python)
+    return [
+        pin if len(some) == len(wheels) else f"{pin}; python_version in '{' '.join(some)}'"
+        for pin, some in sorted(pythons.items())
+    ]
 
 
 def pinned(wheel: Path) -> str:

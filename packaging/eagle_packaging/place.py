@@ -16,8 +16,11 @@ NAME = "eagle-node"
 OLDEST = 315532800
 """1980-01-01, the first date of zip files (APPNOTE 4.4.6), for trees without history."""
 
-PYTHONS = ("3.11", "3.12", "3.13")
-"""Versions that eagle-node.pex and eagle-node.pyz run on: those that libtorrent has wheels for."""
+PYTHONS = ("3.13", "3.14", "3.15")
+"""Versions that eagle-node.pex and eagle-node.pyz run on."""
+
+PACKAGED_PYTHON = "3.13"
+"""The version inside the other artefacts: the latest that libtorrent has wheels for."""
 
 DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 """Maps kernel architecture names to those of Debian, Go and OCI."""

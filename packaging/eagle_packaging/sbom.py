@@ -18,7 +18,7 @@ from typing import Any
 from urllib.parse import quote
 
 from eagle_packaging.lock import Pin, normalized, runtime_pins
-from eagle_packaging.place import NAME, PYTHONS, Place
+from eagle_packaging.place import NAME, PACKAGED_PYTHON, Place
 from eagle_packaging.wheels import fetch_wheels
 
 SERIAL_SPACE = uuid.UUID("6ba7b811-9dad-11d1-80b4-00c04fd430c8")
@@ -27,7 +27,7 @@ SERIAL_SPACE = uuid.UUID("6ba7b811-9dad-11d1-80b4-00c04fd430c8")
 
 def build_sbom(place: Place, wheel: Path) -> Path:
     """Write ``eagle-node.cdx.json``."""
-    wheels = {_wheel_name(path): path for path in fetch_wheels(place, PYTHONS[0])}
+    wheels = {_wheel_name(path): path for path in fetch_wheels(place, PACKAGED_PYTHON)}
     licences = {name: licence_of(metadata(path)) for name, path in wheels.items()}
     document = describe(
         place.version,

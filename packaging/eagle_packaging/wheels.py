@@ -10,7 +10,7 @@ import tarfile
 import zipfile
 from pathlib import Path
 
-from eagle_packaging.lock import LOCK
+from eagle_packaging.lock import LOCK, lock_for
 from eagle_packaging.place import PYTHONS, BuildError, Place, run
 
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "eagle_node", "tui")
@@ -50,12 +50,13 @@ def fetch_wheels(place: Place, python: str) -> list[Path]:
     pip checks each against the lock file's hashes and accepts no sdist.
     """
     target = place.work / "wheels" / f"{python}-{place.arch}"
-    requirements = place.root / LOCK
-    text = requirements.read_text()
+    text = lock_for((place.root / LOCK).read_text(), python)
     stamp = target / "requirements.txt"
     if not stamp.exists() or stamp.read_text() != text:
         shutil.rmtree(target, ignore_errors=True)
         target.mkdir(parents=True)
+        requirements = stamp.with_suffix(".part")
+        requirements.write_text(text)
         platforms = [
             word
             for minor in range(NEWEST_GLIBC, OLDEST_GLIBC - 1, -1)
@@ -71,7 +72,7 @@ def fetch_wheels(place: Place, python: str) -> list[Path]:
             ],
             epoch=place.epoch,
         )
-        stamp.write_text(text)
+        requirements.rename(stamp)
     return sorted(target.glob("*.whl"))
 
 

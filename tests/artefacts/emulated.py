@@ -12,13 +12,14 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.artefacts.system import CHROOT, RELEASE, bare, debian, mounted, root_over
+from tests.artefacts.system import CHROOT, bare, debian, mounted, root_over
 from tests.support import write
 from tests.support.images import ARCHITECTURES
 from tests.support.process import run
 
 PYTHON = "/usr/local/bin/python3"
-REAL_PYTHON = "/usr/bin/python3.11"
+RELEASE, REAL_PYTHON = "trixie", "/usr/bin/python3.13"
+"""The first Debian whose Python is supported."""
 STARTER = """\
 #!{qemu} {real}
 import os, sys
@@ -35,7 +36,8 @@ async def portable(
 ) -> AsyncIterator[Sequence[str]]:
     """A pex or a zipapp on a bare Debian of that architecture."""
     options = (f"--arch={ARCHITECTURES[arch]}", "--foreign", "--include=ca-certificates,python3")
-    base = await debian(work, f"debian-{RELEASE}-{arch}", *options, finish=partial(_unpack, arch))
+    name = f"debian-{RELEASE}-{arch}"
+    base = await debian(work, name, *options, release=RELEASE, finish=partial(_unpack, arch))
     with root_over(base, directory) as root, mounted(root, directory):
         shutil.copy(file, root)
         caches = (f"EAGLE_UNPACK_DIR={directory}/unpacked", f"PEX_ROOT={directory}/unpacked")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -58,7 +59,15 @@ async def check_program(program: Sequence[str], directory: Path, *, user: int = 
         await _check_dashboard(program, two, directory)
         assert await one.terminate() == 0, one.process.log_tail()
         assert await has_layers(s3, image), "a layer is not in the bucket"
-    await run([*program, "demo", "--nodes", "2", "--size", "2M"], timeout=180)
+    await _check_demo(program)
+
+
+async def _check_demo(program: Sequence[str]) -> None:
+    """The demo shows BitTorrent wherever libtorrent has a build, so the artefact must have it."""
+    python = json.loads((await run([*program, "version", "--json"], timeout=60)).stdout)["python"]
+    done = await run([*program, "demo", "--nodes", "2", "--size", "2M", "--json"], timeout=180)
+    transports = [each["transport"] for each in json.loads(done.stdout)["runs"]]
+    assert transports == (["http", "bittorrent"] if python.startswith("3.13.") else ["http"])
 
 
 async def _check_dashboard(program: Sequence[str], node: Node, directory: Path) -> None:

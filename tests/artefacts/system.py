@@ -19,7 +19,7 @@ from tests.support.bucket import KEYS
 from tests.support.process import run
 from tests.support.waiting import until
 
-PYTHONS = ("3.11", "3.12", "3.13")
+PYTHONS = ("3.13", "3.14", "3.15")
 """Versions that the portable artefacts support. The installed ones are tested."""
 
 RELEASE = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
@@ -69,14 +69,18 @@ def pythons() -> dict[str, str]:
 
 
 async def debian(
-    work: Path, name: str, *options: str, finish: Callable[[Path], Awaitable[None]] | None = None
+    work: Path,
+    name: str,
+    *options: str,
+    release: str = RELEASE,
+    finish: Callable[[Path], Awaitable[None]] | None = None,
 ) -> Path:
     """A minimal Debian in ``work``, made once with debootstrap's ``options`` and ``finish``."""
     root = work / name
     if not root.exists():
         part = root.with_suffix(".part")
         shutil.rmtree(part, ignore_errors=True)
-        command = ["debootstrap", "--variant=minbase", *options, RELEASE, str(part)]
+        command = ["debootstrap", "--variant=minbase", *options, release, str(part)]
         await run(command, timeout=MAKE_ROOT_S)
         if finish:
             await finish(part)
@@ -128,9 +132,7 @@ def unpack_layers(archive: Path, count: int, root: Path) -> None:
         manifest = json.load(member("index.json"))["manifests"][0]
         for layer in json.load(member(manifest["digest"]))["layers"][:count]:
             with tarfile.open(fileobj=member(layer["digest"]), mode="r:gz") as content:
-                # Debian 12's Python 3.11.2 has no `filter`.
-                content.extraction_filter = lambda entry, path: entry
-                content.extractall(root)
+                content.extractall(root, filter="fully_trusted")
 
 
 def _candidates(version: str) -> Iterator[str]:

@@ -511,7 +511,7 @@ def _bittorrent() -> Mapping[str, Parser]:
 
     read = partial(Metainfo.decode, digest=_DIGEST, size=_SIZE)
     seed = Metainfo(_DIGEST, _SIZE, b"7" * 20 * 13).encode()
-    return {"metainfo": Parser(read=read, seeds=(seed,))}
+    return {"bittorrent_metainfo": Parser(read=read, seeds=(seed,))}
 
 
 GROUPS: Mapping[str, Mapping[str, Parser]] = {

@@ -74,14 +74,14 @@ def test_a_refusal_names_its_cause(
 def test_wheels_that_all_pythons_share_go_in_once(tmp_path: Path) -> None:
     """Pure wheels are common; a native one is in its version's part."""
     paths = {}
-    for name in ("pure-1-py3-none-any", "native-1-cp311-cp311-x", "native-1-cp312-cp312-x"):
+    for name in ("pure-1-py3-none-any", "native-1-cp313-cp313-x", "native-1-cp314-cp314-x"):
         paths[name] = tmp_path / f"{name}.whl"
         with zipfile.ZipFile(paths[name], "w") as wheel:
             wheel.writestr(f"{name.split('-')[0]}/__init__.py", name)
             wheel.writestr(f"{name.split('-')[0]}-1.data/scripts/tool", "")
     pure, old, new = paths.values()
-    assert zipapp.contents({"3.11": [pure, old], "3.12": [pure, new]}) == {
+    assert zipapp.contents({"3.13": [pure, old], "3.14": [pure, new]}) == {
         "common/pure/__init__.py": b"pure-1-py3-none-any",
-        "cp311/native/__init__.py": b"native-1-cp311-cp311-x",
-        "cp312/native/__init__.py": b"native-1-cp312-cp312-x",
+        "cp313/native/__init__.py": b"native-1-cp313-cp313-x",
+        "cp314/native/__init__.py": b"native-1-cp314-cp314-x",
     }

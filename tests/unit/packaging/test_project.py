@@ -11,7 +11,8 @@ from importlib.metadata import requires
 from pathlib import Path
 
 import pytest
-from eagle_packaging.lock import normalized, parse_lock, runtime_pins
+from eagle_packaging.lock import lock_for, normalized, parse_lock, runtime_pins
+from eagle_packaging.place import PACKAGED_PYTHON, PYTHONS
 from packaging.requirements import Requirement
 
 from tests.support import ROOT
@@ -50,6 +51,14 @@ def test_a_pin_has_name_version_hashes_and_who_asked() -> None:
     assert astuple(one_two) == ("one-two", "1.0", (HASH, HASH), {"project"})
     assert (three.version, three.via) == ("2.0+local", frozenset({"one-two", "tool"}))
     assert (tool.name, tool.version) == ("tool", "3.0")
+
+
+@pytest.mark.parametrize("python", PYTHONS)
+def test_only_the_packaged_python_gets_libtorrent(python: str) -> None:
+    text = lock_for((ROOT / "requirements.lock").read_text(), python)
+    left_out = {pin.name for pin in set(runtime_pins(ROOT)) - set(parse_lock(text))}
+    assert left_out == (set() if python == PACKAGED_PYTHON else {"libtorrent"})
+    assert " ; " not in text
 
 
 @pytest.mark.parametrize("name", LOCKS)
