@@ -37,9 +37,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.15"]
+        python: ["3.13", "3.14", "3.15"]
         targets: ${{ fromJSON(github.event_name == 'schedule' && '["test-slow", "fuzz", "chart"]' || github.event_name == 'push' && '["demo test", "test-slow"]' || '["demo test"]') }}
-        exclude: # They need libtorrent, or pack Python.
+        exclude: # Once is enough for these.
+          - {python: "3.13", targets: test-slow}
+          - {python: "3.13", targets: fuzz}
+          - {python: "3.13", targets: chart}
           - {python: "3.15", targets: test-slow}
           - {python: "3.15", targets: fuzz}
           - {python: "3.15", targets: chart}
