@@ -39,7 +39,7 @@ from eagle_node.common.errors import (
 from eagle_node.common.layout import MAX_SIZE, layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.tasks import TaskSet, monotonic, shield
 from eagle_node.common.threads import call_in_loop
 from eagle_node.common.values import UNKNOWN, Digest, Origin, short_digest
 from eagle_node.config.config import Config
@@ -560,7 +560,7 @@ class BlobCache:
         """
         running = self._file_work.start(digest, opening)
         try:
-            return await asyncio.shield(running)
+            return await shield(running)
         except asyncio.CancelledError:
             running.add_done_callback(_close_unwanted)
             raise

@@ -78,6 +78,20 @@ class TaskSet:
                 failed_tasks.get({})[task.get_name()] = f"{type(error).__name__}: {error}"
 
 
+async def shield[T](future: asyncio.Future[T]) -> T:
+    """Await ``future``. If the caller is cancelled, the future is not, and its owner has the error.
+
+    `asyncio.shield` of Python 3.14 would log that error with a traceback, even if it is handled.
+    """
+    if not future.done():
+        try:
+            await asyncio.wait([future])
+        finally:
+            if future.done():  # it may have ended together with the cancellation
+                retrieve_error(future)
+    return future.result()
+
+
 async def run_to_end[T](work: Coroutine[Any, Any, T], *, name: str) -> T:
     """The result of ``work``; a caller that is cancelled waits until it has ended."""
     task = asyncio.create_task(work, name=name)
@@ -92,7 +106,7 @@ async def run_to_end[T](work: Coroutine[Any, Any, T], *, name: str) -> T:
 async def wait_to_end[T](running: asyncio.Future[T]) -> T:
     """Await ``running``. If the caller is cancelled, it still waits for the end."""
     try:
-        return await asyncio.shield(running)
+        return await shield(running)
     except asyncio.CancelledError:
         while not running.done():
             with suppress(asyncio.CancelledError):
@@ -227,7 +241,7 @@ class SingleFlight[K: Hashable, T]:
             flight = self._flights[key] = asyncio.create_task(execute(), name=self._name)
         self._callers[flight] = self._callers.get(flight, 0) + 1
         try:
-            return await asyncio.shield(flight)
+            return await shield(flight)
         finally:
             self._callers[flight] -= 1
             if not self._callers[flight]:

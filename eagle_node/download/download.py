@@ -16,7 +16,7 @@ from eagle_node.common import clock
 from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.tasks import monotonic, retrieve_error
+from eagle_node.common.tasks import monotonic, retrieve_error, shield
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Origin
 from eagle_node.download.trace import Trace
@@ -118,11 +118,11 @@ class Download:
 
     async def wait_opened(self) -> BlobFile:
         """The file, or the download's error. A cancellation does not affect other callers."""
-        return await asyncio.shield(self.opened)
+        return await shield(self.opened)
 
     async def wait_finished(self) -> None:
         """Raises the download's error. A cancellation does not affect other callers."""
-        await asyncio.shield(self.finished)
+        await shield(self.finished)
 
     # For sources
 

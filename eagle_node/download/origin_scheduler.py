@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from eagle_node.cache.blob_file import BlobFile
-from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.tasks import Clock, monotonic, shield
 from eagle_node.download.download import Download
 
 _FULL = 0.75
@@ -87,7 +87,7 @@ class OriginScheduler:
     async def idle(self) -> None:
         """Wait until no requested blob is downloading."""
         while self._busy():
-            await asyncio.shield(self._end())
+            await shield(self._end())
 
     async def pause(self, download: Download) -> None:
         """Wait until ``download`` is requested, or no requested blob is downloading."""

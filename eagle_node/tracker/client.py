@@ -28,7 +28,7 @@ from eagle_node.common.net import (
     new_session,
     read_body,
 )
-from eagle_node.common.tasks import Clock, TaskSet, monotonic
+from eagle_node.common.tasks import Clock, TaskSet, monotonic, shield
 from eagle_node.common.values import BoundedDict, Digest, NodeId, rendezvous
 from eagle_node.common.wire import SPOKEN_HEADERS, IncompatibleNodes
 from eagle_node.security.trust import Trust
@@ -420,9 +420,9 @@ class TrackerClient:
             except Unavailable as error:
                 return error
 
-        outcome: T | Unavailable = await asyncio.shield(self._calls.spawn(exchange(), name=path))
+        outcome: T | Unavailable = await shield(self._calls.spawn(exchange(), name=path))
         if isinstance(outcome, _Disconnected):
-            outcome = await asyncio.shield(self._calls.spawn(exchange(), name=path))
+            outcome = await shield(self._calls.spawn(exchange(), name=path))
         if isinstance(outcome, _Disconnected):
             if backs_off:
                 self._back_off(url, str(outcome))

@@ -20,6 +20,7 @@ from eagle_node.common.tasks import (
     map_concurrently,
     monotonic,
     run_to_end,
+    shield,
 )
 from eagle_node.common.threads import start_thread
 from tests.unit.common.virtual_time import run_virtually
@@ -332,3 +333,20 @@ async def test_the_first_error_of_a_concurrent_map_ends_all_its_work() -> None:
     with pytest.raises(ValueError, match="broken"):
         await map_concurrently(work, range(20), limit=3)
     assert ended == {0, 1, 2}
+
+
+@pytest.mark.parametrize("fails_at_once", [False, True])
+async def test_the_error_of_a_shielded_future_is_not_logged_for_a_cancelled_caller(
+    fails_at_once: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    shared: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    leaves, stays = (asyncio.create_task(shield(shared)) for _ in range(2))
+    await asyncio.sleep(0)
+    leaves.cancel()
+    if not fails_at_once:
+        await asyncio.wait([leaves])
+    shared.set_exception(KeyError("no such blob"))
+    with pytest.raises(KeyError, match="no such blob"):
+        await stays
+    assert leaves.cancelled()
+    assert not caplog.records
