@@ -19,6 +19,7 @@ PYTHON = _BUILD / "venv" / "bin" / "python"
 """It has datasets and transformers."""
 JAVASCRIPT = _BUILD / "javascript"
 RUST = _BUILD / "rust" / "debug" / "hub-client"
+RUST_0 = RUST.with_name("hub-client-0")
 DOCKER = "/usr/bin/docker"
 """Debian's, which belongs to its dockerd."""
 SEEDS = range(20)
@@ -77,7 +78,13 @@ CLIENTS = (
     ),
     Client(
         "hf-hub (Rust)",
-        ["grep", "^hf-hub", HERE / "rust" / "Cargo.toml"],
+        ["grep", "^hf-hub ", HERE / "rust" / "Cargo.toml"],
+        f"`HF_ENDPOINT={_HUB}`",
+        f"`HF_ENDPOINT={_POD}`",
+    ),
+    Client(
+        "hf-hub 0.x",
+        ["grep", "^hf-hub-0 ", HERE / "rust" / "Cargo.toml"],
         f"`ApiBuilder::from_env()` and `HF_ENDPOINT={_HUB}`",
         f"`HF_ENDPOINT={_POD}`",
     ),

@@ -20,7 +20,7 @@ from tests.differential.builders import (
     python_program,
     reader_and_seeder,
 )
-from tests.differential.clients import JAVASCRIPT, PYTHON, RUST
+from tests.differential.clients import JAVASCRIPT, PYTHON, RUST, RUST_0
 from tests.differential.odd_hub import FORMER_NAME, MODEL, HubHabits, OddHub
 from tests.support import KIB, write
 from tests.support.hub import TOKEN, Repository, serving_hub
@@ -50,6 +50,7 @@ _PROGRAMS: dict[str, tuple[Path, list[object]]] = {
     "transformers": (PYTHON, python_program(PYTHON, "transformers")),
     "javascript": (JAVASCRIPT / "node_modules", ["node", JAVASCRIPT / "client.js"]),
     "rust": (RUST, [RUST]),
+    "rust_0": (RUST_0, [RUST_0]),
 }
 """What shows that a client is installed, and its command."""
 
@@ -108,11 +109,11 @@ async def _work(client: str, site: Site, endpoint: str, home: Path) -> Outcomes:
     env |= {"HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
     write(home / "token", TOKEN)
     paths = list(site.files)
-    if client != "rust":
+    if not client.startswith("rust"):
         task = {"model": model, "revision": habits.revision, "paths": paths}
         return await outcomes_of(_PROGRAMS[client][1], task | {"scratch": f"{home}/other"}, env=env)
     paths.append("absent.json")
-    done = await run([str(RUST), model, habits.revision, *paths], env=env)
+    done = await run([str(_PROGRAMS[client][0]), model, habits.revision, *paths], env=env)
     lines = (line.partition(" ") for line in done.stdout.removesuffix("\n").split("\n"))
     return {
         f"download {path}": sha256_of(Path(rest)) if kind == "file" else {"error": rest}

@@ -40,7 +40,7 @@ FORK_EVENT = "tests.fork"
 PR_SET_PDEATHSIG = 1
 """prctl(2)."""
 MS_BIND, MS_REC, MS_PRIVATE = 1 << 12, 1 << 14, 1 << 18
-"""unshare(2), mount(2)."""
+"""mount(2)."""
 
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(list(PRELOADED))

@@ -1,11 +1,9 @@
-//! Downloads files with hf-hub: `hub-client REPOSITORY REVISION PATH...`.
-//!
-//! It prints one line for each file: where it is, or the kind of the error.
+//! The same as `hub-client`, with hf-hub 0.4.
 
-use std::panic::{catch_unwind, AssertUnwindSafe};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use hf_hub::api::sync::ApiBuilder;
-use hf_hub::{Repo, RepoType};
+use hf_hub_0::api::sync::ApiBuilder;
+use hf_hub_0::{Repo, RepoType};
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
