@@ -118,7 +118,7 @@ def build_metrics_api(node: Any, metrics: Metrics) -> web.Application:
     """The application of ``--metrics-listen``: metrics and health checks, for everybody."""
 
     async def authorize(request: web.Request) -> None:
-        if why := csrf_error(request.method, request.headers, names=None, has_pages=True):
+        if why := csrf_error(request, names=None, has_pages=True):
             raise ApiError(why, status=403)
 
     app = json_app(authorize, _MAX_BODY_BYTES)
@@ -316,7 +316,7 @@ async def _authorize(policy: AccessPolicy, request: web.Request) -> None:
     is_open = policy.anonymous > Access.HEALTH and not policy.is_socket
     needs_local_name = is_open and not policy.has_token(request)
     names = () if needs_local_name else None
-    if why := csrf_error(request.method, request.headers, names=names, has_pages=True):
+    if why := csrf_error(request, names=names, has_pages=True):
         raise ApiError(f"{why} (--api-token-file)" if needs_local_name else why, status=403)
     if policy.access_of(request) < Access.needed_for(request.method, request.path):
         if policy.token() is None:

@@ -6,8 +6,7 @@ such requests.
 
 Outside loopback any ``Host`` may be valid, and browsers send no ``Sec-Fetch-Site`` over plain HTTP.
 There ``Accept-Language`` identifies them: a page cannot omit it, and registry clients never send
-it. The ``fetch()`` of Node.js does, but also sends ``Sec-Fetch-Mode`` without ``Sec-Fetch-Site``. A
-browser sends both or none, and a page can set neither.
+it. The ``fetch()`` of Node.js does, so it is known by other signs.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import re
 import resource
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import count
@@ -496,30 +495,25 @@ async def _next_connection(listener: socket.socket) -> socket.socket:
 
 
 def csrf_error(
-    method: str,
-    headers: Mapping[str, str],
-    *,
-    names: tuple[str, ...] | None,
-    has_pages: bool = False,
+    request: web.BaseRequest, *, names: tuple[str, ...] | None, has_pages: bool = False
 ) -> str:
     """The reason to refuse a request from a web page, or "" if it is allowed.
 
     ``names`` are additional host names of a loopback listener; None allows any name. A server that
-    ``has_pages`` also allows its own pages, and links from other sites. ``headers`` must be
-    case-insensitive.
+    ``has_pages`` also allows its own pages, and links from other sites.
     """
+    headers = request.headers
     host = headers.get("Host")
     if names is not None and host is not None and not _is_allowed_host(host, names):
         return (
             f"this server is not called {host[:100]!r}: on loopback it answers to localhost and "
             "loopback addresses only"
         )
-    is_node_js = "Sec-Fetch-Mode" in headers and "Sec-Fetch-Site" not in headers
-    is_browser = names is None and not has_pages and "Accept-Language" in headers and not is_node_js
+    is_browser = names is None and not has_pages and _is_from_browser(request)
     if is_browser and not parse_ip(_host_of(host or "")):  # an address rules out DNS rebinding
         return "browsers may use this server by its IP address only, not by a name"
     followed = (headers.get("Sec-Fetch-Mode"), headers.get("Sec-Fetch-Dest"))
-    if has_pages and method in ("GET", "HEAD") and followed == ("navigate", "document"):
+    if has_pages and request.method in ("GET", "HEAD") and followed == ("navigate", "document"):
         return ""
     origin = headers.get("Origin")
     if origin is not None and not (has_pages and origin.partition("://")[2] == host):
@@ -529,12 +523,25 @@ def csrf_error(
     return ""
 
 
+def _is_from_browser(request: web.BaseRequest) -> bool:
+    headers = request.headers
+    if "Accept-Language" not in headers:
+        return False
+    # A browser sends both or none, and a page can set neither. Node.js 24 sends only the first.
+    if "Sec-Fetch-Mode" in headers:
+        return "Sec-Fetch-Site" in headers
+    # Over plain HTTP, Node.js 26 sends neither (undici #5738). It writes "host" in lower case,
+    # which no page can do. So does Envoy, but that passes a browser's User-Agent on.
+    has_lower_case = any(name == b"host" for name, _ in request.raw_headers)
+    return not has_lower_case or headers.get("User-Agent", "").startswith("Mozilla/")
+
+
 def csrf_middleware(names: tuple[str, ...] | None) -> typedefs.Middleware:
     """Apply `csrf_error` to a port that serves no pages."""
 
     @web.middleware
     async def guard(request: web.Request, handler: typedefs.Handler) -> web.StreamResponse:
-        if why := csrf_error(request.method, request.headers, names=names):
+        if why := csrf_error(request, names=names):
             raise web.HTTPForbidden(text=why)
         if request.method == "POST" and not is_json(request.content_type):
             raise web.HTTPUnsupportedMediaType(text="the body must be application/json")

@@ -258,7 +258,7 @@ class Webhooks:
         """Raise `ApiError` if the request is unauthorized or rate-limited."""
         if request.match_info.http_exception is not None or request.path in _HEALTH:
             return
-        if why := csrf_error(request.method, request.headers, names=self._own_names):
+        if why := csrf_error(request, names=self._own_names):
             raise ApiError(why, status=403)
         if self._token is None and request.method == "POST" and not is_json(request.content_type):
             raise ApiError("without a token the body must be a JSON type", status=415)

@@ -278,7 +278,7 @@ class Proxy:
         if not path.startswith("/v2/"):  # the grammar of a registry's paths is stricter
             check_path(path)
         names = None if is_models_only else self._names
-        if why := csrf_error(method, request.headers, names=names):
+        if why := csrf_error(request, names=names):
             option = "--models-listen" if is_models_only else "--proxy-listen"
             raise Denied(f"{why} ({option})", status=403, code="DENIED")
         if (path == files.PATH and method in READ_METHODS) or (

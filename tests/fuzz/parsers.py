@@ -111,6 +111,11 @@ def _text(read: Callable[[str], object], *seeds: str, refuses: Any = (EagleError
     )
 
 
+def _guard_host(text: str) -> str:
+    request: Any = SimpleNamespace(method="GET", headers={"Host": text})
+    return csrf_error(request, names=("a.test",))
+
+
 def _answer_header(name: str, *seeds: str) -> Parser:
     """A header of a registry's answer on its way through the mirror."""
 
@@ -207,11 +212,7 @@ _HEADERS: Mapping[str, Parser] = {
     "warning": _text(
         lambda text: responses.registry_warnings([text]), '299 - "it will be switched off"'
     ),
-    "host": _text(
-        lambda text: csrf_error("GET", {"Host": text, "Accept-Language": "en"}, names=("a.test",)),
-        "localhost:14302",
-        "[::1]:80",
-    ),
+    "host": _text(_guard_host, "localhost:14302", "[::1]:80"),
     "wire-versions": _text(lambda text: versions_in({VERSIONS_HEADER: text}), "1-2"),
     "connect": Parser(
         read=parse_head, seeds=(b"CONNECT a.test:443 HTTP/1.1\r\nHost: a.test\r\nA: b\r\n\r\n",)

@@ -87,7 +87,7 @@ def _guard(name: str, token: str) -> Middleware:
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         if request.host != name:
             raise web.HTTPForbidden(text=f"this is {name}, not {request.host}\n")
-        if why := csrf_error(request.method, request.headers, names=None, has_pages=True):
+        if why := csrf_error(request, names=None, has_pages=True):
             raise web.HTTPForbidden(text=f"{why}\n")
         if is_token(request.cookies.get(cookie, "")):
             return await handler(request)

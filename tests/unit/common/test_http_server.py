@@ -7,12 +7,12 @@ import random
 import socket
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 
 import pytest
 from aiohttp import web
-from multidict import CIMultiDict
+from aiohttp.test_utils import TestServer, make_mocked_request
 
 from eagle_node.common.budget import current_budget
 from eagle_node.common.http_server import (
@@ -21,6 +21,7 @@ from eagle_node.common.http_server import (
     HttpServer,
     accept,
     csrf_error,
+    csrf_middleware,
     is_json,
 )
 from eagle_node.common.net import Address, bound_address, listen_tcp
@@ -219,8 +220,9 @@ async def test_a_host_with_many_connections_closes_its_own() -> None:
 
 def refused(names: Names = (), method: str = "GET", has_pages: bool = False, **sent: str) -> bool:
     """Whether a request with these headers is refused; ``_`` stands for ``-``."""
-    fields = CIMultiDict((name.replace("_", "-"), value) for name, value in sent.items())
-    return bool(csrf_error(method, fields, names=names, has_pages=has_pages))
+    fields = {name.replace("_", "-").title(): value for name, value in sent.items()}
+    request = make_mocked_request(method, "/", fields)
+    return bool(csrf_error(request, names=names, has_pages=has_pages))
 
 
 def test_loopback_accepts_its_names_on_any_port() -> None:
@@ -262,21 +264,42 @@ def test_cross_site_requests_are_refused(names: Names, has_pages: bool) -> None:
         assert refused(names, "POST", host=OWN, origin=origin, has_pages=has_pages)
 
 
-def test_node_js_is_no_browser_though_a_page_can_send_its_language() -> None:
-    fetch = {"host": "models.ml.svc", "accept_language": "*"}
-    assert refused(None, "GET", False, **fetch)
-    assert refused(None, "GET", False, **fetch, sec_fetch_mode="cors", sec_fetch_site="same-origin")
-    assert not refused(None, "GET", False, **fetch, sec_fetch_mode="cors")
+@pytest.mark.parametrize(
+    ("head", "status"),
+    [
+        pytest.param("host: a.svc|user-agent: node|sec-fetch-mode: cors", 200, id="Node.js 24"),
+        pytest.param("Host: a.svc|User-Agent: node|Sec-Fetch-Mode: cors", 200, id="24 by nginx"),
+        pytest.param("host: a.svc|user-agent: node", 200, id="Node.js 26"),
+        pytest.param("host: a.svc|user-agent: transformers.js/4.0", 200, id="a library"),
+        pytest.param("Host: a.svc|User-Agent: node", 403, id="a page that sets headers"),
+        pytest.param("host: a.svc|user-agent: Mozilla/5.0", 403, id="a page by Envoy"),
+        pytest.param("host: a.svc|sec-fetch-mode: cors|sec-fetch-site: same-origin", 403, id="TLS"),
+    ],
+)
+async def test_node_js_is_no_browser_though_it_sends_a_language(head: str, status: int) -> None:
+    """The request passes aiohttp's parser, which changes the case of the names that it knows."""
+
+    async def answer(_: web.Request) -> web.Response:
+        return web.Response()
+
+    application = web.Application(middlewares=[csrf_middleware(None)])
+    application.router.add_get("/", answer)
+    lines = ["GET / HTTP/1.1", *head.split("|"), "accept-language: *", "", ""]
+    async with TestServer(application) as server:
+        reader, writer = await asyncio.open_connection(server.host, server.port)
+        with closing(writer):
+            writer.write("\r\n".join(lines).encode())
+            assert int((await reader.readline()).split()[1]) == status
 
 
 def test_a_server_with_pages_allows_its_own_origin_and_links() -> None:
     own = {"Host": OWN, "Origin": f"http://{OWN}", "Sec-Fetch-Site": "same-origin"}
-    assert csrf_error("POST", own, names=())
-    assert not csrf_error("POST", own, names=(), has_pages=True)
+    assert csrf_error(make_mocked_request("POST", "/", own), names=())
+    assert not csrf_error(make_mocked_request("POST", "/", own), names=(), has_pages=True)
     link = {"Host": OWN, **LINK}
-    assert not csrf_error("GET", link, names=(), has_pages=True)
-    assert csrf_error("POST", link, names=(), has_pages=True)
-    assert csrf_error("GET", link, names=())
+    assert not csrf_error(make_mocked_request("GET", "/", link), names=(), has_pages=True)
+    assert csrf_error(make_mocked_request("POST", "/", link), names=(), has_pages=True)
+    assert csrf_error(make_mocked_request("GET", "/", link), names=())
 
 
 def test_json_media_types_exclude_those_of_forms() -> None:
