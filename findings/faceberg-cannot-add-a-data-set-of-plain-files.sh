@@ -4,13 +4,14 @@
 # datasets gives the name of a split as a str if it is in the card, or in a file name such as data/train-00000-of-00001.parquet.
 # If it guesses the split, it gives a NamedSplit, which equals that str but is none. faceberg hands it to pyiceberg's Avro writer,
 # which raises an AttributeError. Here a local hub has three data sets with the same row. load_dataset() reads all three.
+# It needs Python 3.13: on 3.14 and 3.15, faceberg raises a RuntimeError already for the first one.
 #
 # Seen: shards: str, added; card: str, added; plain: NamedSplit, 'NamedSplit' object has no attribute 'encode'
 set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
-python3 -m venv venv
+PYENV_VERSION=3.13 python3.13 -m venv venv
 venv/bin/pip install --quiet --disable-pip-version-check --no-compile faceberg==0.4.0 pyiceberg==0.11.1 pyarrow==27.0.0 \
     datasets==5.2.0 huggingface_hub==2.9.0
 

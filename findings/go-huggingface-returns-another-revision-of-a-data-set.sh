@@ -10,7 +10,7 @@ dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
 python3 -m venv venv
-venv/bin/pip install --quiet --disable-pip-version-check pyarrow==21.0.0
+venv/bin/pip install --quiet --disable-pip-version-check pyarrow==27.0.0
 
 cat >main.go <<'GO'
 package main

@@ -12,7 +12,7 @@
 set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
-python3.13 -m venv "$dir/venv"
+PYENV_VERSION=3.13 python3.13 -m venv "$dir/venv"
 "$dir/venv/bin/pip" install --quiet --disable-pip-version-check libtorrent==2.1.1
 "$dir/venv/bin/python" - "$dir" <<'PY'
 import socket

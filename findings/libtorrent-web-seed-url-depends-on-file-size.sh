@@ -11,7 +11,7 @@
 set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
-python3.13 -m venv "$dir/venv"
+PYENV_VERSION=3.13 python3.13 -m venv "$dir/venv"
 "$dir/venv/bin/pip" install --quiet --disable-pip-version-check libtorrent==2.1.1
 cat >"$dir/try.py" <<'PY'
 import http.server, os, pathlib, tempfile, threading, time

@@ -11,7 +11,7 @@ set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
-python3 -m venv venv
+PYENV_VERSION=3.14 python3.14 -m venv venv
 venv/bin/pip install --quiet --disable-pip-version-check --no-compile multi-storage-client==1.7.0 huggingface_hub==2.9.0
 
 cat >check.py <<'PYTHON'

@@ -9,7 +9,7 @@ set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
-python3 -m venv venv
+PYENV_VERSION=3.14 python3.14 -m venv venv
 venv/bin/pip install --quiet --disable-pip-version-check polars==2.2.0 daft==0.7.26 huggingface_hub==2.8.0
 
 cat >check.py <<'PYTHON'

@@ -10,7 +10,7 @@ set -euo pipefail
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
-python3 -m venv venv
+PYENV_VERSION=3.14 python3.14 -m venv venv
 venv/bin/pip install --quiet --disable-pip-version-check 'ray[data]==2.61.0' datasets==5.2.0 aiohttp==3.14.5 trustme==1.2.1
 
 mkdir reviews
