@@ -44,6 +44,8 @@ class BlobRequest(Struct, frozen=True, kw_only=True):
     is_whole: bool = True
     """False: only the ranges that are read are fetched."""
     may_use_peers: bool = True
+    is_for_this_host: bool = False
+    """True makes this node a host of the blob's roll-out, once the download is opened."""
 
     @property
     def question(self) -> Question:
@@ -81,6 +83,7 @@ class Download:
         self._requests = [request]
         """The one whose credentials are used, then the later ones."""
         self._is_whole = request.is_whole
+        self._is_for_this_host = False
         self._signs = 0
         self._stack = ExitStack()
         self.opened.add_done_callback(retrieve_error)
@@ -98,6 +101,8 @@ class Download:
         if not any(map(request.is_same_client, self._requests)):
             self._requests.append(request)
             del self._requests[1 : 1 - _MAX_REQUESTS]
+        self._is_for_this_host |= request.is_for_this_host
+        self.trace.is_for_this_host = self._is_for_this_host and self.file is not None
 
     def gets_from_origin(self, run: ByteRange | None) -> bool:
         """Whether it has or fetches ``run``, or else all of the blob, without any other node."""
@@ -190,6 +195,7 @@ class Download:
         self._stack.enter_context(file.window.downloading())
         self._stack.enter_context(self.changed.following(file.changed))
         self.file = file
+        self.trace.is_for_this_host = self._is_for_this_host
         self.opened.set_result(file)
         self.changed.notify()
 

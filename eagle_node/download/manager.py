@@ -222,9 +222,10 @@ class DownloadManager:
         with suppress(TimeoutError):  # an upload can keep a window open long after it has lingered
             async with asyncio.timeout(2 * self.downloads.linger_s):
                 await self.cache.wait_for_unread_windows(blob.digest)
-        with await self.open(await self.request(blob, credentials)) as opened:
+        request = replace(await self.request(blob, credentials), is_for_this_host=True)
+        with await self.open(request) as opened:
             try:
-                await opened.wait_whole(is_for_this_host=True)
+                await opened.wait_whole()
             except asyncio.CancelledError:
                 if (download := self.downloads.of(opened.file)) is not None:
                     download.trace.is_preheat_cancelled = True
@@ -272,25 +273,21 @@ class OpenBlob:
         """The current file. `reopen` replaces it."""
         return self._handle.file
 
-    def download(self, *, is_for_this_host: bool = False) -> Download:
-        """The download that fetches what the file's cursors want. It is started if none runs.
-
-        ``is_for_this_host`` makes this node a host of the blob's roll-out.
-        """
+    def download(self) -> Download:
+        """The download that fetches what the file's cursors want. It is started if none runs."""
         downloads = self._manager.downloads
         download = downloads.of(self.file) or downloads.start(self.request, file=self.file)
         download.add_client(self.request)
-        download.trace.is_for_this_host |= is_for_this_host
         return download
 
-    async def wait_whole(self, *, is_for_this_host: bool = False) -> None:
+    async def wait_whole(self) -> None:
         """Fetch and verify all of the blob. Raises the download's error, and `NoSpace`."""
         while not self.is_whole:
             if self.file.window.is_sliding:
                 raise _no_space(self._cache, self.request.blob, self.file.size)
             try:
                 with self.file.window.cursor(Reading.FETCH, self.file.range, is_whole=True):
-                    await self._wait_for(self.download(is_for_this_host=is_for_this_host))
+                    await self._wait_for(self.download())
             except EagleError as error:
                 await self.reopen(error, has_served=False)
         await self._cache.commit(self.file)

@@ -26,6 +26,7 @@ from contextlib import (
 from typing import Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.window import MAX_SENDFILE, Cursor, Reading
@@ -120,13 +121,14 @@ class BlobReader:
         byte waits for the digest even if a window has to fetch the start again.
         """
         was_cached = request.blob.digest in manager.cache
+        request = replace(request, is_for_this_host=request.is_whole)
         with ExitStack() as on_failure:
             blob = on_failure.enter_context(await manager.open(request))
             reader = cls(manager, blob, keepalive_s, is_strict=is_strict, was_cached=was_cached)
             if not request.is_whole and not blob.file.pieces.is_trusted:
                 raise Unverifiable(f"no digest proves a range of {request.blob} yet")
             if len(blob.file.layout.segments) <= 1 and request.is_whole and not reader._is_hit:
-                await blob.wait_whole(is_for_this_host=True)
+                await blob.wait_whole()
             on_failure.pop_all()
         return reader
 
@@ -239,9 +241,7 @@ class BlobReader:
         fruitless = 0
         while cursor.unread.length:
             needs_download = file.window.lacks(cursor) or not file.pieces.is_trusted
-            download = None
-            if needs_download:
-                download = self._blob.download(is_for_this_host=cursor.is_whole)
+            download = self._blob.download() if needs_download else None
             before = cursor.offset
             await file.run(self._copy, file, cursor, client)
             if not cursor.unread.length:

@@ -128,8 +128,11 @@ class _Image:
         self.timeline = Timeline(started_at)
         self.blobs: dict[Digest, _Blob] = {}
         """The latest download of each."""
-        self.unreported: set[str] = set()
-        """Short digests of the blobs that no report has named. One names at most `MAX_ROWS`."""
+        self.unreported = {short_digest(each) for each in subject.configs}
+        """Short digests of the blobs that no report has named. One names at most `MAX_ROWS`.
+
+        The download of a config may be reported, and forgotten, before the first layer begins.
+        """
         self.ended_at: float | None = None
         self._pulls = pulls
         self._is_aborted = False

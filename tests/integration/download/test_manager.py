@@ -13,6 +13,8 @@ from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import NodeId, digest_of
 from eagle_node.config.config import Config
+from eagle_node.download.download import BlobRequest, Download
+from eagle_node.download.manager import OpenBlob
 from eagle_node.download.own_node import OwnNode
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.responses import BlobPermission
@@ -236,3 +238,33 @@ async def test_a_permission_from_a_seeder_keeps_its_age(nodes: Nodes, data: byte
     await node.read(blob_of(data))
     assert 200 <= (await node.authorizations.check(blob_of(data), RIGHT)).age_s < 260
     assert node.origins.checked == []
+
+
+@pytest.mark.parametrize("is_preheat", [False, True])
+async def test_a_download_that_ends_before_its_client_goes_on_is_for_this_host(
+    node: LocalNode, monkeypatch: pytest.MonkeyPatch, is_preheat: bool
+) -> None:
+    """Small layers do so on a busy node. They used to be missing from their roll-out."""
+    started: list[Download] = []
+    node.downloads.on_start.append(started.append)
+    node.origins.add(b"small")
+    open_at_once = node.manager.open
+
+    async def open_late(request: BlobRequest) -> OpenBlob:
+        opened = await open_at_once(request)
+        await node.until_idle()
+        return opened
+
+    monkeypatch.setattr(node.manager, "open", open_late)
+    blob = blob_of(b"small")
+    await (node.manager.fetch(blob, RIGHT) if is_preheat else node.read(blob))
+    assert [each.trace.is_for_this_host for each in started] == [True]
+
+
+async def test_a_refused_download_begins_no_rollout(node: LocalNode) -> None:
+    started: list[Download] = []
+    node.downloads.on_start.append(started.append)
+    node.origins.add(DATA).refusals = {0: refusal()}
+    with pytest.raises(Denied):
+        await node.read(BLOB)
+    assert [each.trace.is_for_this_host for each in started] == [False]

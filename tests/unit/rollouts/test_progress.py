@@ -1,4 +1,4 @@
-"""A node's reports on a data set whose files end faster than its regular reports name them."""
+"""A node's reports name all downloads of a roll-out, however fast or early these end."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ SIZES = {digest_of(b"%d" % number): 100 for number in range(FULL_REPORTS * MAX_R
 DATA_SET = Subject(digest=digest_of(b"data set"), name="hf://datasets/team/data", sizes=SIZES)
 
 
-def new_progress(cache: BlobCache) -> Progress:
+def new_progress(cache: BlobCache, subject: Subject = DATA_SET) -> Progress:
     traffic = PeerTraffic(Metrics(), Limits(upload=0, download=0))
     scheduler = OriginScheduler(link_rate=lambda: 0)
     here = Observer(node_id="a", name="a", traffic=traffic, cache=cache, scheduler=scheduler)
-    return Progress(here, RecentPulls(here, lambda _: ""), lambda _: DATA_SET, monotonic())
+    return Progress(here, RecentPulls(here, lambda _: ""), lambda _: subject, monotonic())
 
 
 def start(progress: Progress, cache: BlobCache, digest: Digest) -> Download:
@@ -72,3 +72,25 @@ async def test_a_backlog_is_sent_in_full_reports_and_ends(tmp_path: Path, runnin
             assert not progress.has_backlog
     (rollout,) = board.rollouts(now).rollouts
     assert rollout.origin_bytes == sum(SIZES.values())
+
+
+async def test_a_config_that_is_reported_before_the_first_layer_counts(tmp_path: Path) -> None:
+    config, layer = digest_of(b"config"), digest_of(b"layer")
+    sizes = {config: 10, layer: 100}
+    image = Subject(
+        digest=digest_of(b"image"), name="app", sizes=sizes, configs=frozenset([config])
+    )
+    board = Board()
+    async with make_cache(tmp_path) as cache:
+        progress = new_progress(cache, image)
+        for digest, size in sizes.items():
+            download = start(progress, cache, digest)
+            download.trace.is_for_this_host = True
+            download.trace.note_origin_bytes(size, monotonic())
+            download.finished.set_result(None)
+            now = monotonic()
+            progress.sample(now)
+            report = progress.report(SEEDER, now, has_texts=True)
+            board.add(report, now)
+            progress.reported(report, now)
+    assert [each.origin_bytes for each in board.rollouts(now).rollouts] == [110]
