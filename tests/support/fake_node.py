@@ -435,7 +435,7 @@ PULL = PullExplanation(
     age_s=95.0,
     seconds=20.0,
     served_from=ServedFrom(cache=12 * MIB, peers=310 * MIB, registry=31 * MIB),
-    conclusion="Of 20.0 s for 353.0 MiB, it waited 58 % for the link of eu-1-web-0000.",
+    conclusion="Of 20.0 s for 353.0 MiB, it waited 59 % for the link of eu-1-web-0000.",
     waits=(
         _wait("link", [0] * 2 + [0.9] * 26 + [0] * 12, name="eu-1-web-0000"),
         _wait("origin", [0] * 28 + [1] * 9 + [0] * 3),
