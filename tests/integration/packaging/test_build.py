@@ -20,6 +20,7 @@ from tests.support.process import run
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.libtorrent  # it reads the metadata of each installed dependency
 async def test_newer_releases_of_every_dependency_change_nothing(tmp_path: Path) -> None:
     """Neither for uv, which `make` uses, nor for a plain ``pip install``, which also resolves.
 
