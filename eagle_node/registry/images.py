@@ -19,7 +19,14 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.errors import BadDigest, Denied, DigestMismatch, Unavailable, UsageError
+from eagle_node.common.errors import (
+    BadDigest,
+    Denied,
+    DigestMismatch,
+    NoResponse,
+    Unavailable,
+    UsageError,
+)
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import Digest, digest_of, parse_digest
 from eagle_node.registry.authorization import NO_IMPORTS, Imports, ManifestQuery
@@ -474,8 +481,9 @@ class ManifestSelector[M: HasBody](Struct, kw_only=True):
 
 
 _RETRY_PAUSES_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
-"""Pauses between the attempts for a manifest that was just pushed. A registry may send its
-webhook some seconds before all its replicas have the manifest."""
+"""Pauses between the attempts to read an image that was just pushed. A registry may send its
+webhook some seconds before all its replicas have the image. distribution 2.8 answers some requests
+for a blob with 500 while the next push uploads that blob again."""
 
 
 class ResolvedImage(Struct, frozen=True, kw_only=True):
@@ -518,6 +526,26 @@ async def resolve_as_runtime(
     return ResolvedImage(top=top.body, blobs=tuple(blobs), manifests=tuple(digests))
 
 
+def _retrying[A, R](
+    fetch: Callable[[A], Awaitable[R]], pauses: list[float]
+) -> Callable[[A], Awaitable[R]]:
+    """``fetch`` with retries. Each takes the first of ``pauses`` out of the list."""
+
+    async def retrying(argument: A) -> R:
+        while True:
+            try:
+                return await fetch(argument)
+            except Denied as error:
+                if error.status != 404 or not pauses:
+                    raise
+            except Unavailable as error:
+                if isinstance(error, NoResponse) or not pauses:
+                    raise
+            await asyncio.sleep(pauses.pop(0))
+
+    return retrying
+
+
 async def resolve_image(
     registry_client: RegistryClient,
     image: ImageReference,
@@ -530,17 +558,18 @@ async def resolve_image(
 ) -> ResolvedImage:
     """The blobs of ``image`` for ``platform``, each once; `Denied` or `Unavailable` otherwise.
 
-    With ``just_pushed`` a 404 is retried. With ``strict``, the config of an image without an index
-    must match ``platform``.
+    With ``just_pushed`` a 404 or a failed request is retried, unless it has timed out. With
+    ``strict``, the config of an image without an index must match ``platform``.
     """
     repository = image.repository
     registry_client.endpoints.require_served(repository)
+    pauses = list(_RETRY_PAUSES_S if just_pushed else ())
 
-    async def read(reference: Reference) -> Manifest:
+    async def fetch_manifest(reference: Reference) -> Manifest:
         query = ManifestQuery(repository, reference, "GET", MANIFESTS, credentials)
         return await imports.answer(query, partial(registry_client.manifest, query))
 
-    async def read_config(manifest: Manifest) -> bytes:
+    async def fetch_config(manifest: Manifest) -> bytes:
         if (named := image_config(manifest.body)) is None:
             return b""
         blob = BlobRef(repository, named.digest)
@@ -554,15 +583,9 @@ async def resolve_image(
             raise DigestMismatch(f"{repository.registry} sent other bytes than {blob}")
         return content
 
-    pauses = list(_RETRY_PAUSES_S if just_pushed else ())
-    while True:
-        try:
-            top = await read(parse_reference(image.reference))
-            break
-        except Denied as error:
-            if error.status != 404 or not pauses:
-                raise
-        await asyncio.sleep(pauses.pop(0))
+    read = _retrying(fetch_manifest, pauses)
+    read_config = _retrying(fetch_config, pauses)
+    top = await read(parse_reference(image.reference))
     if (config := image_config(top.body)) and imports.has(BlobRef(repository, config.digest)):
         strict = False  # the registry may not have the config
     selector = ManifestSelector(image=str(image), read=read, read_config=read_config)

@@ -97,7 +97,8 @@ async def test_a_push_preheats_no_other_platform_and_no_build_cache(
             lambda now: sum(job["state"] in ENDED for job in now["jobs"]) == len(states),
         )
         outcomes = {job["image"].partition("@")[2]: job["state"] for job in found["jobs"]}
-        assert outcomes == {digest_of(each.body): state for each, state in states.items()}
+        expected = {digest_of(each.body): state for each, state in states.items()}
+        assert outcomes == expected, [job["error"] for job in found["jobs"]]
         other_config, _ = images["s390x"].blobs
         sent = (*images[own].blobs, *signature.blobs, other_config)
         assert set(await here.registry.blob_bytes()) == set(map(digest_of, sent))

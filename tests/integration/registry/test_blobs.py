@@ -15,9 +15,10 @@ from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.images import parse_image, resolve_image
-from eagle_node.registry.responses import MAX_MANIFEST, RequestedRange
+from eagle_node.registry.responses import MAX_MANIFEST, OCI_INDEX, RequestedRange
 from eagle_node.registry.transport import USER_AGENT
 from eagle_node.upstream.web import WebUpstream
+from tests.integration.content import documents
 from tests.integration.registry.builders import (
     BLOB,
     CONTENT,
@@ -243,6 +244,35 @@ async def test_a_config_that_is_larger_than_its_descriptor_is_not_read(servers: 
     with pytest.raises(Unavailable, match="its descriptor says 2"):
         await resolve_image(client, image, platform="a/b", credentials=ANONYMOUS, strict=True)
     assert total(metrics.registry_bytes) < 1000
+
+
+@pytest.mark.parametrize("status", [404, 500])
+@pytest.mark.parametrize("failing", ["index", "manifest", "config"])
+@pytest.mark.parametrize("just_pushed", [False, True])
+async def test_each_part_of_an_image_that_was_just_pushed_is_asked_for_again(
+    servers: Servers, status: int, failing: str, just_pushed: bool
+) -> None:
+    """The index names no platform, so the config is read too."""
+    image = documents.image("pushed")
+    index = documents.index(OCI_INDEX, documents.descriptor(image.media_type, image.body))
+    parts = {"index": index.body, "manifest": image.body, "config": image.blobs[0]}
+    failures = {failing: status}
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        part = next((n for n in parts if request.path.endswith(digest_of(parts[n]))), "index")
+        return web.Response(status=failures.pop(part, 200), body=parts[part])
+
+    _, client = await servers.connect(handle)
+    name = parse_image("team/app", default_registry=NAME)
+    resolving = resolve_image(
+        client, name, platform="linux/amd64", credentials=ANONYMOUS, just_pushed=just_pushed
+    )
+    if just_pushed:
+        assert [each.digest for each in (await resolving).blobs] == [*map(digest_of, image.blobs)]
+    else:
+        with pytest.raises(Denied if status == 404 else Unavailable):
+            await resolving
+    assert not failures
 
 
 async def test_ranges_go_straight_to_the_storage_until_it_refuses(servers: Servers) -> None:
