@@ -47,7 +47,6 @@ from eagle_node.common.values import Digest
 from eagle_node.config.config import Config
 from eagle_node.config.shared import SharedSettings
 from eagle_node.config.values import Role
-from eagle_node.download.peers import has_holder_in_zone
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.hub.files import FileSender, Mismatches
 from eagle_node.hub.mirror import HubMirror
@@ -302,7 +301,7 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
         parts.manager,
         parts.own,
         scheduler=parts.scheduler,
-        tracker=parts.tracker,
+        holder_finder=parts.holder_finder,
         announcer=parts.announcer,
         traffic=parts.traffic,
         prefetcher=prefetcher,
@@ -329,7 +328,7 @@ def _add_calls(parts: Parts, server: CallServer, prefetcher: Prefetcher | None) 
 async def start_seeder(parts: Parts) -> Prefetcher:
     """Start what only a seeder has: its prefetcher, and with BitTorrent its gRPC service."""
     config = parts.config
-    has_holder = partial(has_holder_in_zone, parts.tracker, parts.own)
+    has_holder = parts.holder_finder.has_holder_in_zone
     prefetcher = Prefetcher(
         parts.manager, parts.scheduler, parts.metrics, has_holder=has_holder, limit=config.prefetch
     )

@@ -42,6 +42,7 @@ from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.downloads import Downloads
 from eagle_node.download.from_origin import OriginSource
+from eagle_node.download.holders import HolderFinder
 from eagle_node.download.manager import DownloadManager
 from eagle_node.download.nearest_zones import NearestZones
 from eagle_node.download.origin_scheduler import OriginScheduler
@@ -260,6 +261,7 @@ class Parts:
                 is_alive=self.health.is_alive,
             )
         )
+        self.holder_finder = HolderFinder(self.tracker, self.own)
 
     async def _build_downloads(self) -> None:
         """The parts that download and announce blobs."""
@@ -557,6 +559,7 @@ class Parts:
             client=self.seeder_client,
             receiver=await self.open(receiver),
             tracker=self.tracker,
+            holders=self.holder_finder,
             forwarding=self.forwarding,
             authorizations=self.authorizations,
             metrics=self.metrics,

@@ -8,6 +8,7 @@
 ``roots``             reads the replies of a seeder; ``from_parent`` requests the bytes
 ``overlaps``          which of several ranges requests a piece that they share
 ``swarm``             which nodes a download trusts; ``peers`` has the clients, and asks for plans
+``holders``           asks the trackers who has the blob
 ``from_origin``       fetches from the ``blob_store`` or the origin, as ``origin_scheduler`` allows
 ``parallelism``       how many connections an origin gets; ``resuming_stream`` is one of them
 ``download``          what these share; its ``trace`` records sources and waits, for people

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from itertools import dropwhile
 from typing import Protocol
 
 from msgspec import Struct
@@ -18,25 +17,22 @@ from eagle_node.common.net import Address
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
+from eagle_node.download.holders import TRACKER_S, HolderFinder
 from eagle_node.download.nearest_zones import NearestZones
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.sources import FIRST_PLAN_S, Choice, Sources, Timeouts
+from eagle_node.download.sources import Choice, Sources, Timeouts
 from eagle_node.peer.client import SeederClient
-from eagle_node.peer.health import SILENCE_S
 from eagle_node.peer.protocol import Header, Root
 from eagle_node.peer.receiver import Receiver
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.credentials import CredentialForwarding, Credentials
 from eagle_node.registry.names import BlobRef
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import Holder, NodeInfo, PeerAddress, PlanRequest
+from eagle_node.tracker.messages import PeerAddress, PlanRequest
 
 log = logging.getLogger(__name__)
 PAUSE_S = 0.1
 """Minimum seconds between two changes of a plan, which are frequent at the start of a wave."""
-TRACKER_S = FIRST_PLAN_S / 2
-"""Time for a tracker to name holders, for which a cold blob waits. It is also the pause between
-two requests for a plan while no tracker answers."""
 
 
 class TorrentParents(Struct, frozen=True):
@@ -73,6 +69,7 @@ class Peers(Struct, frozen=True, kw_only=True):
     client: SeederClient
     receiver: Receiver
     tracker: TrackerClient
+    holders: HolderFinder
     forwarding: CredentialForwarding
     authorizations: AuthorizationCache
     metrics: Metrics
@@ -137,49 +134,6 @@ class BlobRoles(Struct, frozen=True):
     @property
     def _key(self) -> str:
         return self.blob.owner_key or self.blob.digest
-
-
-async def find_holders(tracker: TrackerClient, digest: Digest, near: NodeInfo) -> list[Holder]:
-    """The other nodes that have a blob or a part of it, the nearest first; none at a failure.
-
-    The next tracker is asked if the first is silent, or if it is new and knows no whole copy.
-    """
-    order = tracker.order(digest)
-    is_first_new = len(order) > 1 and tracker.is_new(order[0])
-    found: list[Holder] = []
-    for skipped in ((), order[:1]):
-        try:
-            async with clock.timeout(TRACKER_S, unless=clock.is_overloaded, max_s=SILENCE_S):
-                found = list(await tracker.holders(digest, near, skipped)) or found
-            if not is_first_new or any(each.segments is None for each in found):
-                break
-        except TimeoutError:
-            log.debug("%s: a tracker has not named its holders in time", digest)
-        except Unavailable as error:
-            log.debug("%s: its holders are unknown: %s", digest, error)
-            break
-    return found
-
-
-def callable_holders(own: OwnNode, blob: BlobRef, found: Sequence[Holder]) -> list[PeerAddress]:
-    """Those of ``found`` that may answer a call for all of ``blob``: first those that have it all.
-
-    A seeder that has a part and ranks after this node may have begun to fetch the blob before this
-    node was elected. If it has not, it refuses the call at once.
-    """
-    whole = [each.peer for each in found if each.segments is None]
-    parts = {each.peer.address: each.peer for each in found if each.segments is not None}
-    if not (parts and own.has_elections):
-        return whole
-    seeders = own.owners(blob.owner_key or blob.digest, blob.registry)
-    later = dropwhile(lambda each: not own.is_self(each), seeders)
-    return whole + [parts[each] for each in later if each in parts]
-
-
-async def has_holder_in_zone(tracker: TrackerClient, own: OwnNode, blob: BlobRef) -> bool:
-    """Whether one of the `callable_holders` of ``blob`` is in this node's zone."""
-    found = await find_holders(tracker, blob.digest, own.info())
-    return any(own.is_in_zone(each.node_id) for each in callable_holders(own, blob, found))
 
 
 async def follow_plan(

@@ -20,7 +20,7 @@ from eagle_node.common.text import is_signed
 from eagle_node.common.values import digest_of
 from eagle_node.download.download import Download
 from eagle_node.download.overlaps import Overlaps
-from eagle_node.download.peers import BlobRoles, Peers, callable_holders, find_holders
+from eagle_node.download.peers import BlobRoles, Peers
 from eagle_node.download.sources import Kind, NotShared, Source, Sources
 from eagle_node.peer.health import BACK_OFF_S
 from eagle_node.peer.protocol import Header, Root
@@ -96,11 +96,12 @@ class Swarm:
 
     async def look_up_holders(self) -> None:
         """`add_holders` with those that a tracker names. A seeder takes only those of its zone."""
-        found = await self._find_holders()
+        own = self.peers.own_node
         if self.download.received or not self.request.is_whole:
-            found = [each for each in found if each.segments is None]
-        whole = callable_holders(self.peers.own_node, self.request.blob, found)
-        near = [each for each in whole if self.peers.own_node.is_in_zone(each.node_id)]
+            whole = await self.peers.holders.of_whole(self.download.digest, own.info())
+        else:
+            whole = await self.peers.holders.to_call(self.request.blob, own.info())
+        near = [each for each in whole if own.is_in_zone(each.node_id)]
         self.has_skipped_holders = near != whole and self._has_origin and self.sources.is_own_turn
         self.add_holders(near if self.has_skipped_holders else whole)
 
@@ -111,9 +112,9 @@ class Swarm:
         """
         async with self._looking_up:
             if monotonic() - self._holders_at > BACK_OFF_S:
-                found = await self._find_holders()
-                is_in_zone = self.peers.own_node.is_in_zone
-                self._holders = [each for each in found if is_in_zone(each.peer.node_id)]
+                own = self.peers.own_node
+                found = await self.peers.holders.of_any_part(self.download.digest, own.info())
+                self._holders = [each for each in found if own.is_in_zone(each.peer.node_id)]
                 self._holders_at = monotonic()
         segments = file.layout.covering(run.start, run.stop)
         return [
@@ -121,10 +122,6 @@ class Swarm:
             for each in self._holders
             if each.segments is None or all(contains(each.segments, s.index) for s in segments)
         ]
-
-    async def _find_holders(self) -> list[Holder]:
-        peers = self.peers
-        return await find_holders(peers.tracker, self.download.digest, peers.own_node.info())
 
     # Credentials
 

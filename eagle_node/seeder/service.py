@@ -27,10 +27,10 @@ from eagle_node.common.tasks import SingleFlight, background, monotonic
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.download import BlobRequest, Download
+from eagle_node.download.holders import HolderFinder
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.peers import callable_holders, find_holders
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.sources import MAX_HOLDERS
 from eagle_node.peer.health import MAX_SILENCE_S, SILENCE_S
@@ -66,8 +66,7 @@ from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.files import SmallFile
 from eagle_node.registry.names import BadName, BlobRef, parse_reference
 from eagle_node.registry.responses import Manifest
-from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import Holder, PeerAddress, address_of
+from eagle_node.tracker.messages import PeerAddress, address_of
 
 log = logging.getLogger(__name__)
 _BODY_COPIES = 3
@@ -161,13 +160,6 @@ def _manifest_reply(found: Manifest, *, is_head: bool) -> ManifestReply:
     )
 
 
-class _LookUp(Struct, frozen=True):
-    """The holders that a tracker has named for the node that makes ``call``."""
-
-    call: FetchCall
-    holders: list[PeerAddress]
-
-
 class RootService:
     """Answers a `FetchCall`. Without a ``prefetcher`` the node is no seeder, only a holder.
 
@@ -180,7 +172,7 @@ class RootService:
         own_node: OwnNode,
         *,
         scheduler: OriginScheduler,
-        tracker: TrackerClient,
+        holder_finder: HolderFinder,
         announcer: Announcer,
         traffic: PeerTraffic,
         prefetcher: Prefetcher | None,
@@ -193,13 +185,12 @@ class RootService:
         self._cache = manager.cache
         self._own_node = own_node
         self._scheduler = scheduler
-        self._tracker = tracker
+        self._holder_finder = holder_finder
         self._announcer = announcer
         self._traffic = traffic
         self._prefetcher = prefetcher
         self._readers = RangeReaders(own_node)
         self._reads = SingleFlight[BlobFile, bytes]("read of a small blob")
-        self._look_ups = SingleFlight[tuple[Digest, str], _LookUp]("look-up of holders")
 
     async def fetch(self, call: FetchCall, caller: Caller) -> Replies:
         """The header, then each root when its span is here. It ends when all bytes are here.
@@ -272,7 +263,7 @@ class RootService:
             return None
         if earlier := self._readers.add(call, file, file.range):
             return Referral(holders=earlier, may_wait=True)
-        whole = await self._whole_holders(call) if is_cached else []
+        whole = await self._holder_finder.of_whole(file.digest, call.node) if is_cached else []
         near = _first_holders(each for each in whole if own.zone_of(each.node_id) == call.node.zone)
         return Referral(holders=near, may_wait=False) if near else None
 
@@ -336,35 +327,14 @@ class RootService:
         if any(each.gets_from_origin(run) for each in running):
             return ()
         own = self._own_node
-        is_whole = call.start == 0 and call.stop is None
-        whole = await (self._shared_look_up(call, blob) if is_whole else self._whole_holders(call))
+        if call.start == 0 and call.stop is None:
+            whole = await self._holder_finder.to_call(blob, call.node)
+        else:
+            whole = await self._holder_finder.of_whole(digest, call.node)
         if has_origin:  # it is nearer than a third zone
             near = (None, call.node.zone, own.info().zone)
             whole = [each for each in whole if own.zone_of(each.node_id) in near]
         return _first_holders(whole)
-
-    async def _shared_look_up(self, call: FetchCall, blob: BlobRef) -> list[PeerAddress]:
-        """The `callable_holders`. The calls of a wave learn from one look-up that a blob is cold.
-
-        If it has holders, each caller needs a look-up of its own, which names the nearest.
-        """
-
-        async def look_up() -> _LookUp:
-            found = await self._find_holders(call)
-            return _LookUp(call, callable_holders(self._own_node, blob, found))
-
-        first = await self._look_ups.run((call.blob.digest, call.node.group), look_up)
-        if first.call is call or not first.holders:
-            return first.holders
-        return (await look_up()).holders
-
-    async def _whole_holders(self, call: FetchCall) -> list[PeerAddress]:
-        return [each.peer for each in await self._find_holders(call) if each.segments is None]
-
-    async def _find_holders(self, call: FetchCall) -> list[Holder]:
-        found = await find_holders(self._tracker, call.blob.digest, call.node)
-        may_dial = self._own_node.info().may_dial
-        return [each for each in found if may_dial(each.peer)]
 
     def _header(self, call: FetchCall, opened: OpenBlob, wanted: ByteRange) -> Header:
         return Header(

@@ -31,10 +31,11 @@ from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.download import Download
 from eagle_node.download.downloads import Downloads
 from eagle_node.download.from_origin import OriginSource
+from eagle_node.download.holders import HolderFinder
 from eagle_node.download.manager import DownloadManager, OpenBlob
 from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.own_node import OwnNode
-from eagle_node.download.peers import Peers, Torrents, has_holder_in_zone
+from eagle_node.download.peers import Peers, Torrents
 from eagle_node.download.prefetcher import Prefetcher
 from eagle_node.download.reader import BlobReader
 from eagle_node.download.sources import Timeouts
@@ -371,6 +372,7 @@ class LocalNode:
         options = self._options
         enter = self._stack.enter_async_context
         tracker = options.tracker or self.tracker
+        self._holder_finder = HolderFinder(tracker, self.own)
         await enter(self.cache)
         self.downloads: Downloads = await enter(
             Downloads(
@@ -389,7 +391,7 @@ class LocalNode:
             self.manager,
             self.scheduler,
             self.metrics,
-            has_holder=partial(has_holder_in_zone, tracker, self.own),
+            has_holder=self._holder_finder.has_holder_in_zone,
             limit=options.prefetch_limit,
             clock=options.clock,
         )
@@ -401,7 +403,7 @@ class LocalNode:
             self.manager,
             self.own,
             scheduler=self.scheduler,
-            tracker=tracker,
+            holder_finder=self._holder_finder,
             announcer=self.announcer,
             traffic=self.traffic,
             prefetcher=self.prefetcher if options.is_seeder else None,
@@ -541,6 +543,7 @@ class LocalNode:
                 Receiver(self.traffic, self.identity, timeout_s=options.timeout_s)
             ),
             tracker=tracker,
+            holders=self._holder_finder,
             forwarding=forwarding,
             authorizations=self.authorizations,
             metrics=self.metrics,

@@ -212,6 +212,21 @@ async def test_the_calls_for_a_cold_blob_share_one_look_up_in_each_group(node: L
     assert sorted(each.group for each in node.tracker.look_ups) == ["a", "b"]
 
 
+async def test_a_seeders_own_client_and_its_callers_share_one_look_up(node: LocalNode) -> None:
+    node.origins.add(DATA)
+    node.use_seeders(node)
+    node.tracker.may_name_holders.clear()
+    async with background(node.read(BLOB), name="client") as reading:
+        await until(lambda: node.tracker.look_ups)
+        calls = [fetch(node, caller=number, accepts_referral=True) for number in (1, 2)]
+        replies = asyncio.gather(*map(rest, calls))
+        await asyncio.sleep(0)  # the calls begin
+        node.tracker.may_name_holders.set()
+        assert all(isinstance(each[0], Header) for each in await replies)
+        assert await reading == DATA
+    assert [each.node_id for each in node.tracker.look_ups] == [node.own.node_id]
+
+
 async def test_each_call_for_a_blob_with_holders_gets_those_near_its_node(
     nodes: Nodes, node: LocalNode
 ) -> None:

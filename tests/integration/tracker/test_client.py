@@ -15,7 +15,7 @@ import pytest
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, rendezvous
-from eagle_node.download.peers import find_holders
+from eagle_node.download.holders import find_holders
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import MAX_BODY, Announcement
 from tests.integration.tracker.support import RunningTracker, tracker
