@@ -43,8 +43,9 @@ _BATCH_S = 1.0
 _METER_S = 0.75 * _BATCH_S
 """The receive rate is measured over at least this time. Every pause with jitter is longer."""
 _PROGRESS_S = 4.0
-"""Seconds between announcements that only add segments, or layers of an image that is still being
-pulled. In a wave, all nodes send them, so trackers may ask for fewer."""
+"""Seconds from the start of a pull to its first announcement of progress, and between these. They
+only add segments, or layers of an image that is still being pulled. In a wave, all nodes send them,
+so trackers may ask for fewer."""
 _RESYNC_INTERVALS = 200
 """Announce intervals between full announcements, which repair what a checksum does not show."""
 _SOON_S = 0.3
@@ -120,6 +121,8 @@ class Announcer:
         self._wants_full = True
         self._keepalive_due = 0.0
         self._progress_due = 0.0
+        self._is_pulling = False
+        """Whether a whole blob was being downloaded at the latest look."""
         self._reported_soon_at = -math.inf
         self._lock = asyncio.Lock()
         self._announced: tuple[MeasuredRate, ...] = ()
@@ -205,6 +208,7 @@ class Announcer:
         """Send an announcement if one is due. The caller holds the lock."""
         now = self._clock()
         self._meter.observe(now, self._received(), len(self._downloads.running()))
+        self._follow_pulls(now)
         resync = self._resync_due is not None and now >= self._resync_due
         full = self._wants_full or resync
         progress = soon or full or now >= min(self._progress_due, self._keepalive_due)
@@ -221,9 +225,20 @@ class Announcer:
                 self._sent = held
                 self._note_sent(announcement, now)
                 if progress and announcement.blobs:
-                    self._progress_due = now + self._tracker.progress_interval_s(_PROGRESS_S)
+                    self._postpone_progress(now)
         elif not announcement.blobs:
             self._sent = held
+
+    def _follow_pulls(self, now: float) -> None:
+        """The start of a pull is no news: its tracker knows it from the request for a plan."""
+        was_pulling = self._is_pulling
+        files = (each.file for each in self._downloads.running() if each.file is not None)
+        self._is_pulling = any(file.window.wants_all for file in files)
+        if self._is_pulling and not was_pulling:
+            self._postpone_progress(now)
+
+    def _postpone_progress(self, now: float) -> None:
+        self._progress_due = now + self._tracker.progress_interval_s(_PROGRESS_S)
 
     def _is_due(self, announcement: Announcement, is_progress_due: bool) -> bool:
         """New blobs count as progress while others arrive, unless this node seeds them now."""
@@ -231,8 +246,7 @@ class Announcer:
             return True
         if self._meter.differs_from(self._announced_rate):
             return True
-        files = (each.file for each in self._downloads.running() if each.file is not None)
-        if is_progress_due or not any(file.window.wants_all for file in files):
+        if is_progress_due or not self._is_pulling:
             return bool(announcement.blobs)
         return any(each.from_registry for each in announcement.blobs)
 

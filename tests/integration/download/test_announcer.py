@@ -101,6 +101,27 @@ async def test_progress_is_announced_periodically_and_completion_at_once(nodes: 
         await once(node.tracker.changed, lambda: counts(node) == [1, 2, None])
 
 
+@pytest.mark.parametrize("is_seeder", [False, True])
+async def test_the_start_of_a_pull_is_announced_at_once_only_by_its_seeder(
+    nodes: Nodes, is_seeder: bool
+) -> None:
+    """The tracker knows the others from their requests for plans."""
+    times = [0.0]
+    seeder = await nodes.start(clock=lambda: times[-1])
+    child = await nodes.start(seeder, clock=lambda: times[-1])
+    seeder.origins.add(DATA, hold_at=SEGMENTS[0].stop)
+    child.origins.add(DATA)
+    node = seeder if is_seeder else child
+    async with background(node.announcer.run(), name="announcing"):
+        await once(node.tracker.changed, lambda: node.tracker.announcements)
+        nodes.start_reading(child, BLOB)
+        await child.until_received(BLOB, SEGMENTS[0].stop)
+        await announce_now(node)
+        assert bool(counts(node)) == is_seeder
+        times.append(5.0)
+        await once(node.tracker.changed, lambda: 1 in counts(node))
+
+
 @pytest.mark.parametrize("event", ["time passes", "the pull ends", "eviction", "seeding"])
 async def test_layers_are_announced_together_while_another_arrives(
     nodes: Nodes, event: str
