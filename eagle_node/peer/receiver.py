@@ -53,6 +53,9 @@ from eagle_node.security.certificates import NodeIdentity
 
 _POLL_S = WAITING_S / 2
 """A wait for bytes is counted in such steps, so a ping is at most so much overdue."""
+_FIRST_ROOM = 2 * MAX_BATCH
+"""A stream begins with space for so many bytes. A new file has less, so its thread would return
+after one batch, and ``sendfile`` could not take that batch to a client."""
 _MAX_TEXT = 1000
 _KNOWN_FRAMES = frozenset(Frame)
 _MAX_SKIPPED = 16
@@ -268,6 +271,7 @@ class Transfer:
         )
         self._is_streaming = True
         try:
+            await file.make_room(min(_FIRST_ROOM, runs[0].length))
             async with self._in_budget(), self._connected() as replies:
                 stream = _Stream(replies, file, request, is_at_seeder)
                 while (lacking := await start_thread(stream.receive)) is not None:

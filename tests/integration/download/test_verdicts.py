@@ -112,6 +112,15 @@ async def test_a_child_hashes_each_piece_once_and_gets_no_roots(nodes: Nodes) ->
     assert child.sent_from_file == sent_from_file
 
 
+async def test_even_the_first_pieces_reach_a_client_without_a_second_hash(nodes: Nodes) -> None:
+    seeder, child = await pair(nodes)
+    seeder.origins.sources[BLOB].hold_at = MIB
+    body = bytearray()
+    nodes.start_reading(child, BLOB, into=body)
+    await until(lambda: len(body) == MIB)
+    assert child.sent_from_file == MIB
+
+
 @pytest.mark.parametrize("verdict", [None, Verdict(root=bytes(32))], ids=["none", "another"])
 async def test_a_child_computes_the_digest_without_a_fitting_verdict(
     nodes: Nodes, verdict: Verdict | None
