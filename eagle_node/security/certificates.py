@@ -226,7 +226,7 @@ class NodeIdentity:
 
     def join_context(self) -> ssl.SSLContext:
         """Server TLS for a host that has no certificate yet."""
-        return self._configured(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        return self._configured(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), self.certificate)
 
     def grpc_server_credentials(self) -> grpc.ServerCredentials:
         """For servers that only nodes of this cluster may call. They follow `use`."""
@@ -260,15 +260,17 @@ class NodeIdentity:
             context.load_verify_locations(cadata=self.trusted.decode())
             if alpn:
                 context.set_alpn_protocols([alpn])
-            self._contexts[server, alpn] = self._configured(context)
+            # OpenSSL would add the CA itself, and verify this chain in each handshake.
+            chain = self.certificate + self.root
+            self._contexts[server, alpn] = self._configured(context, chain)
         return self._contexts[server, alpn]
 
-    def _configured(self, context: ssl.SSLContext) -> ssl.SSLContext:
+    def _configured(self, context: ssl.SSLContext, chain: bytes) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         if context.protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0  # no node resumes a session; tickets cost 15 % of a handshake
-        load_chain(context, self.key + self.certificate)
+        load_chain(context, self.key + chain)
         return context
 
 
