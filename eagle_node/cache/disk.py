@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from eagle_node.common import clock
+from eagle_node.common import clock, ticks
 from eagle_node.common.errors import DiskFailure
 from eagle_node.common.threads import settle, start_thread
 
@@ -145,8 +145,8 @@ class Disk:
                 self._timer = None
 
     def _schedule_check(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._stall_s / _POLLS, self._fail_waiters_at_stall)
+        pause_s = ticks.until_tick(self._stall_s / _POLLS)
+        self._timer = asyncio.get_running_loop().call_later(pause_s, self._fail_waiters_at_stall)
 
     def _fail_waiters_at_stall(self) -> None:
         self._schedule_check()

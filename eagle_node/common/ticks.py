@@ -16,6 +16,8 @@ TICK_S = 0.47
 """No multiple of a cgroup's period of 0.1 s: `clock` would always find the quota just renewed."""
 IDLE_TICK_S = 2 * TICK_S
 """The interval at which an idle node works."""
+SAMPLE_S = TICK_S / 2
+"""The interval at which a busy node looks at its transfers."""
 _ROUNDING_S = 1e-5
 
 
@@ -47,6 +49,24 @@ def until_tick(seconds: float) -> float:
     """Seconds from now to the `tick_within` ``seconds``."""
     start = now()
     return tick_within(start, seconds) - start
+
+
+def sample_within(start: float, seconds: float) -> float:
+    """The last moment for samples in the ``seconds`` after ``start``; their end if they are few.
+
+    These moments are `SAMPLE_S` apart, and as far from the ticks as possible. During the work of a
+    tick, threads wait for the interpreter, so a sample would find them short of CPU.
+    """
+    if seconds < SAMPLE_S:
+        return start + seconds
+    end = start + seconds + _ROUNDING_S
+    return end - (end - SAMPLE_S / 2) % SAMPLE_S
+
+
+async def sleep_until_sample(seconds: float) -> None:
+    """Sleep until the `sample_within` ``seconds``, so that all samples share one wake-up."""
+    start = now()
+    await asyncio.sleep(sample_within(start, seconds) - start)
 
 
 async def sleep(seconds: float) -> None:

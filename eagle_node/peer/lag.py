@@ -22,6 +22,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.pieces import Pieces
 from eagle_node.common import ticks
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import segment_runs
@@ -35,8 +36,6 @@ from eagle_node.tracker.messages import LAG_SHARE, LagReport
 log = logging.getLogger(__name__)
 _MIN_INTERVAL_S = 0.08
 """A rate is measured over at least this time, so that `_INTERVALS` outlast a retransmission."""
-_RELAXED_S = ticks.TICK_S / 2
-"""An upload that keeps up is looked at only so often. All uploads share these moments."""
 _MAX_REPEAT_S = 4.0
 """The time between reports is not doubled beyond this. The tracker ignores them while the child's
 link is busy, and needs one soon afterwards."""
@@ -163,8 +162,8 @@ class UploadWatch:
         while _is_watched(file, request):
             if (link_rate := detector.observe(next(samples))) is not None:
                 await _report(reporter, file, child, link_rate)
-            relaxed_s = _RELAXED_S - ticks.now() % _RELAXED_S
-            await asyncio.sleep(_MIN_INTERVAL_S if detector.is_suspicious else relaxed_s)
+            pause_s = _MIN_INTERVAL_S if detector.is_suspicious else ticks.SAMPLE_S
+            await ticks.sleep_until_sample(pause_s)
         self._watched = None
 
     def _samples(self, reporter: LagReporter, file: BlobFile, child: Child) -> Iterator[Sample]:
@@ -181,7 +180,7 @@ class UploadWatch:
             if file.is_verified:
                 offered = sample.offered + carried / max(child.stripes, len(traffic.uploads))
             else:
-                offered = position.sent + _backlog(file, child, position.offset)
+                offered = position.sent + backlog_of(file.pieces, child, position.offset)
             sample = Sample(
                 at=now,
                 sent=position.sent,
@@ -217,14 +216,18 @@ def _is_watched(file: BlobFile, request: Request) -> bool:
     return (is_arriving or isinstance(request, StreamRequest)) and not file.window.is_sliding
 
 
-def _backlog(file: BlobFile, child: Child, offset: int) -> int:
+def backlog_of(pieces: Pieces, child: Child, offset: int) -> int:
     """The bytes of a child's stripe from ``offset`` on, up to the first incomplete segment."""
+    layout = pieces.layout
     count = 0
-    while offset < file.size:
-        segment = file.layout.at(offset)
+    while offset < layout.size:
+        segment = layout.at(offset)
+        stop = segment.stop
         if segment.index % child.stripes == child.stripe:
-            if file.pieces.end_of(offset) < segment.stop:
+            if (end := pieces.end_of(offset)) < stop:
                 break
-            count += segment.stop - offset
-        offset = segment.stop
+            if child.stripes == 1:  # a slow child may lack hundreds of segments
+                stop = end if end == layout.size else layout.at(end).start
+            count += stop - offset
+        offset = stop
     return count

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from eagle_node.api.rollouts import PullExplanations, Rollout, Rollouts
 from eagle_node.api.server import ApiError
+from eagle_node.common import ticks
 from eagle_node.common.budget import STALLED, Claim, bytes_of, current_budget
 from eagle_node.common.errors import Malformed, Unavailable
 from eagle_node.common.tasks import Subtasks, monotonic, wait_for_event
@@ -36,8 +37,8 @@ from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import decode, encode
 
 log = logging.getLogger(__name__)
-_SAMPLE_S = (0.047, 0.23)
-"""The time between samples grows from the first to the second. Neither is a multiple of a cgroup's
+_FIRST_SAMPLE_S = 0.047
+"""The time between samples grows from this to `ticks.SAMPLE_S`. Neither is a multiple of a cgroup's
 period of 0.1 s."""
 _GROWTH = 1.25
 _COST_FACTOR = 200
@@ -171,7 +172,7 @@ class RolloutService:
 
     async def _sample_while_moving(self) -> None:
         """Also sample once if nothing moves: something may have begun and ended since."""
-        pause_s, longest_s = _SAMPLE_S
+        pause_s = _FIRST_SAMPLE_S
         while True:
             began = thread_time()
             now = monotonic()
@@ -182,8 +183,9 @@ class RolloutService:
                 self._has_news.set()
             if not (self._progress.is_moving or self._pulls.is_moving):
                 return
-            await asyncio.sleep(max(pause_s, min(_IDLE_S, _COST_FACTOR * (thread_time() - began))))
-            pause_s = min(longest_s, pause_s * _GROWTH)
+            affordable_s = min(_IDLE_S, _COST_FACTOR * (thread_time() - began))
+            await ticks.sleep_until_sample(max(pause_s, affordable_s))
+            pause_s = min(ticks.SAMPLE_S, pause_s * _GROWTH)
 
     async def _report(self) -> None:
         while True:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from eagle_node.common import ticks
-from eagle_node.common.ticks import IDLE_TICK_S, TICK_S, tick_within
+from eagle_node.common.ticks import IDLE_TICK_S, SAMPLE_S, TICK_S, sample_within, tick_within
 
 TIMES = st.floats(0, 4e9)
 
@@ -37,6 +37,16 @@ def test_all_long_intervals_end_at_the_same_ticks(start: float, seconds: float) 
 
 def test_an_interval_that_is_shorter_than_a_tick_is_exact() -> None:
     assert tick_within(1.0, 0.25) == 1.25
+    assert sample_within(1.0, 0.125) == 1.125
+
+
+@given(TIMES, st.floats(SAMPLE_S, 3600))
+def test_samples_share_their_moments_and_avoid_the_ticks(start: float, seconds: float) -> None:
+    moment = sample_within(start, seconds)
+    assert start < moment
+    assert seconds - SAMPLE_S <= moment - start <= seconds + 2e-5
+    assert moment % SAMPLE_S == pytest.approx(TICK_S / 4, abs=1e-5)
+    assert sample_within(moment, SAMPLE_S) - moment == pytest.approx(SAMPLE_S, abs=1e-5)
 
 
 def test_the_phase_is_that_of_the_wall_clock() -> None:

@@ -5,8 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from eagle_node.peer.lag import LagDetector, Sample
+from eagle_node.cache.hashes import PieceHashes
+from eagle_node.cache.pieces import Pieces
+from eagle_node.common.layout import layout_of
+from eagle_node.common.ranges import ByteRange
+from eagle_node.peer.lag import LagDetector, Sample, backlog_of
+from eagle_node.peer.protocol import Child
+from tests.unit.tracker.builders import node_id
 
 SIZE = 4 << 30
 RATE = 1_250_000_000
@@ -86,3 +94,19 @@ def test_reports_are_repeated_every_few_seconds_however_long_the_child_lags() ->
     )
     times = [each.at for each in samples if detector.observe(each) is not None]
     assert 2 <= times[-1] - times[-2] <= 4
+
+
+@given(st.data(), st.integers(1, 40 << 20), st.integers(1, 3))
+def test_a_backlog_is_the_rest_of_a_stripe_in_complete_segments(
+    data: st.DataObject, size: int, stripes: int
+) -> None:
+    layout = layout_of(size)
+    arrived = data.draw(st.just(size) | st.integers(0, size))
+    offset = data.draw(st.integers(0, size))
+    child = Child(node_id(1), data.draw(st.integers(0, stripes - 1)), stripes)
+    hashes = PieceHashes(layout)
+    hashes.known.add(ByteRange(0, arrived))
+    complete = (each for each in layout.covering(offset, size) if each.stop <= arrived)
+    own = (each for each in complete if each.index % stripes == child.stripe)
+    expected = sum(each.stop - max(offset, each.start) for each in own)
+    assert backlog_of(Pieces(layout, hashes, is_verified=False), child, offset) == expected
