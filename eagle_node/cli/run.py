@@ -172,6 +172,7 @@ def _configure_logging(config: Config) -> None:
     logging.basicConfig(handlers=[handler], level=config.log_level.upper(), force=True)
     logging.getLogger("aiohttp.server").addFilter(_shorten_client_errors)
     logging.getLogger("asyncio").addFilter(is_no_lost_connection)
+    logging.getLogger("zeroconf").addFilter(_explain_mdns_errors)
     for name in _NOISY:
         logging.getLogger(name).setLevel(logging.WARNING)
     logging.captureWarnings(True)
@@ -204,6 +205,19 @@ def _shorten_client_errors(record: logging.LogRecord) -> bool:
     record.levelname = "INFO"
     record.exc_info = None
     return logging.getLogger().isEnabledFor(logging.INFO)
+
+
+def _explain_mdns_errors(record: logging.LogRecord) -> bool:
+    """Replace zeroconf's traceback for a datagram that it cannot send by the way out."""
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, OSError):
+        record.msg = (
+            "--join mdns: cannot send: %s; check this host's link and its firewall "
+            "(UDP port 5353), or name a node with --join HOST"
+        )
+        record.args = (error.strerror,)
+        record.exc_info = None
+    return True
 
 
 class DroppingHandler(logging.Handler):

@@ -16,7 +16,8 @@ from eagle_node.cluster.discovery import MDNS_SERVICE, LocalNode, Mdns
 from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from tests.support.netns import Host, network
-from tests.support.process import Process, running
+from tests.support.node import eagle_node
+from tests.support.process import Process, run, running
 from tests.support.waiting import until
 
 MDNS_NODE = (sys.executable, "-m", "tests.integration.discovery.mdns_node")
@@ -99,3 +100,12 @@ async def test_two_groups_find_each_other_when_the_link_between_them_comes_up(
             await nodes[host].kill()
         await net.heal("zone:two")
         await until(lambda: d.address in nodes[b].log(), timeout=60)
+
+
+async def test_a_firewall_that_drops_queries_is_named_without_a_traceback(tmp_path: Path) -> None:
+    async with network(["a"]) as net:
+        rule = ["-A", "OUTPUT", "-p", "udp", "--dport", "5353", "-j", "DROP"]
+        await run(["iptables", "-w", *rule], namespace=net["a"].namespace)
+        async with eagle_node(tmp_path, "--role=auto", "--join=mdns", on=net["a"]) as node:
+            await until(lambda: "its firewall (UDP port 5353)" in node.process.log())
+    assert "Traceback" not in node.process.log()
