@@ -271,8 +271,8 @@ class Transfer:
         )
         self._is_streaming = True
         try:
-            await file.make_room(min(_FIRST_ROOM, runs[0].length))
             async with self._in_budget(), self._connected() as replies:
+                await file.make_room(min(_FIRST_ROOM, runs[0].length))
                 stream = _Stream(replies, file, request, is_at_seeder)
                 while (lacking := await start_thread(stream.receive)) is not None:
                     await file.make_room(lacking.length)
