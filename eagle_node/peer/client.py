@@ -130,7 +130,7 @@ class SeederClient:
 
     async def __aenter__(self) -> Self:
         self.connector = (
-            CallPool(self._identity, socket_factory=_new_socket)
+            CallPool(self._identity, self.health, socket_factory=_new_socket)
             if self._identity is not None
             else aiohttp.TCPConnector(limit=0, socket_factory=_new_socket)
         )

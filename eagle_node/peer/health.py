@@ -100,6 +100,8 @@ class PeerHealth:
         self._nodes = BoundedDict[Address, _Node](_MAX_NODES)
         self._broken: Mapping[Address, str] = {}
         self._suspects: set[Address] = set()
+        self.on_repair: list[Callable[[Address], None]] = []
+        """Called with each node whose path is no longer broken."""
 
     # What has happened
 
@@ -168,7 +170,11 @@ class PeerHealth:
 
     def set_broken(self, reasons: Mapping[Address, str]) -> None:
         """Replace the broken paths."""
+        repaired = self._broken.keys() - reasons.keys()
         self._broken = reasons
+        for node in repaired:
+            for listener in self.on_repair:
+                listener(node)
 
     def _is_only_slow(self, node: Address) -> bool:
         self.suspect(node)

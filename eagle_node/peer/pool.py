@@ -24,7 +24,7 @@ from eagle_node.common import clock, yamux
 from eagle_node.common.http_server import LISTENER_CONNECTIONS, Connections, Sessions
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import TaskSet
-from eagle_node.peer.health import MAX_SILENCE_S, PING_AFTER_S, SILENCE_S
+from eagle_node.peer.health import MAX_SILENCE_S, PING_AFTER_S, SILENCE_S, PeerHealth
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.connections import add_transport
 
@@ -36,7 +36,7 @@ _IDLE_S = 15.0
 class CallPool(TCPConnector):
     """A connector to members, without a limit of connections. ``options`` are aiohttp's."""
 
-    def __init__(self, identity: NodeIdentity, **options: Any) -> None:
+    def __init__(self, identity: NodeIdentity, health: PeerHealth, **options: Any) -> None:
         tls = identity.ssl_context(server=False, alpn=yamux.ALPN)
         super().__init__(limit=0, ssl=tls, **options)
         self._sessions = Sessions(Connections(LISTENER_CONNECTIONS, wait_s=_IDLE_S))
@@ -44,6 +44,7 @@ class CallPool(TCPConnector):
         self._handshakes: dict[ConnectionKey, asyncio.Task[Exception | None]] = {}
         self._tasks = TaskSet()
         identity.on_change.append(self._sessions.go_away)
+        health.on_repair.append(self._leave_handshake)
 
     async def connect(
         self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout
@@ -106,6 +107,15 @@ class CallPool(TCPConnector):
         elif session.quiet_s >= PING_AFTER_S:
             session.ping()
 
+    def _leave_handshake(self, node: Address) -> None:
+        """Later calls do not wait for a handshake that has begun while the path was broken.
+
+        TCP has backed off meanwhile, so that one may time out before its next retransmission.
+        """
+        for key in list(self._handshakes):
+            if (key.host, key.port) == (node.host, node.port):
+                del self._handshakes[key]
+
     def _session_for(self, key: ConnectionKey) -> yamux.Session | None:
         session = self._latest.get(key)
         return session if session is not None and session.takes_streams else None
@@ -118,7 +128,8 @@ class CallPool(TCPConnector):
         except Exception as error:  # noqa: BLE001 - the calls raise it
             return error
         finally:
-            del self._handshakes[req.connection_key]
+            if self._handshakes.get(req.connection_key) is asyncio.current_task():
+                del self._handshakes[req.connection_key]
         if isinstance(made, ResponseHandler):
             self._release(req.connection_key, made)
         return None

@@ -14,10 +14,10 @@ from aiohttp import web
 
 from eagle_node.common import clock, yamux
 from eagle_node.common.http_server import HttpServer, accept, listener_limits
-from eagle_node.common.net import new_session
+from eagle_node.common.net import Address, new_session
 from eagle_node.common.tasks import background
 from eagle_node.common.tls_server import TlsServer
-from eagle_node.peer.health import PING_AFTER_S, SILENCE_S
+from eagle_node.peer.health import PING_AFTER_S, SILENCE_S, PeerHealth
 from eagle_node.peer.pool import CallPool
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import new_key
@@ -34,8 +34,10 @@ class _Member:
         self.identity = NodeIdentity(self.key)
         self.limits = listener_limits()
         self.server = HttpServer(self._answer, self.limits, streamed=False, is_for_nodes=True)
-        self.session = new_session(CallPool(self.identity))
-        self.url = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        self.health = PeerHealth()
+        self.session = new_session(CallPool(self.identity, self.health))
+        self.address = Address(*listener.getsockname())
+        self.url = f"https://{self.address}"
         self.accepted = 0
         self.transports: list[asyncio.Transport] = []
         self.may_shake_hands = asyncio.Event()
@@ -129,6 +131,23 @@ async def test_the_handshake_of_a_cancelled_call_serves_the_next_one(member: _Me
         await until(lambda: member.accepted)
     member.may_shake_hands.set()
     assert (await member.call(), member.accepted) == (b"hello", 1)
+
+
+async def test_after_the_repair_of_a_path_no_call_waits_for_an_earlier_handshake(
+    member: _Member,
+) -> None:
+    """Its next retransmission may be many seconds away. Its own call may still succeed."""
+    earlier = member.may_shake_hands
+    earlier.clear()
+    member.health.set_broken({member.address: "large packets are lost"})
+    async with background(member.call(), name="call") as waiting:
+        await until(lambda: member.accepted)
+        member.may_shake_hands = asyncio.Event()
+        member.may_shake_hands.set()
+        member.health.set_broken({})
+        assert (await member.call(), member.accepted) == (b"hello", 2)
+        earlier.set()
+        assert await waiting == b"hello"
 
 
 async def test_a_failed_handshake_fails_the_waiting_calls_and_no_later_one(member: _Member) -> None:
