@@ -209,6 +209,7 @@ class ImageArchive:
             named = name.partition("@")[2]
             if named != each.digest and self._is_below(each.digest, named):
                 top = self._manifest(named)  # ``get`` lists one platform of this index
+            name = _by_tag(name, annotations.get(REF_NAME, ""))
             tag = name.rpartition(":")[2]
             if REFERRERS_TAG.fullmatch(tag):
                 self._tags[tag] = Digest(each.digest)
@@ -353,6 +354,16 @@ def _name_in(annotations: Mapping[str, str]) -> str:
     """Empty if no client can pull by it."""
     name = annotations.get(FULL_NAME) or annotations.get(REF_NAME, "")
     return "" if _NO_IMAGE_NAME.fullmatch(name) else name
+
+
+def _by_tag(name: str, ref_name: str) -> str:
+    """``NAME:TAG`` for ``NAME:TAG@DIGEST``, if the layout lists the image under that tag alone.
+
+    regctl does so for one platform of a tag. containerd lists ``TAG@DIGEST``: the tag may have
+    moved since, and an import would move it back for all hosts.
+    """
+    tagged = name.partition("@")[0]
+    return tagged if tagged.endswith(f":{ref_name}") else name
 
 
 def _normalized(name: str) -> str:

@@ -226,6 +226,15 @@ async def test_a_digest_in_a_name_does_not_undo_a_change_of_the_image(depth: int
         assert (await read(archive, NAME))[NAME].digest == digest_of(meant)
 
 
+async def test_a_tag_beside_a_digest_counts_only_if_the_layout_lists_it_alone() -> None:
+    """regctl 0.12 lists the tag for ``--platform``, containerd 1.6 both for a pinned image."""
+    digest = digest_of(manifest())
+    pinned = f"{NAME}@{digest}"
+    for ref_name, meant in (("1", NAME), (f"1@{digest}", pinned), ("2", pinned)):
+        archive = tar(layout((manifest(), {FULL_NAME: pinned, REF_NAME: ref_name})))
+        assert list(await read(archive)) == [meant]
+
+
 async def test_a_name_chooses_among_images_or_renames_the_only_one() -> None:
     other = manifest(annotations={})
     both = tar(layout((manifest(), {REF_NAME: "1"}), (other, {REF_NAME: "2"})))
