@@ -12,7 +12,6 @@ from itertools import islice
 from pathlib import Path
 
 from msgspec import Struct
-from yarl import URL
 
 from eagle_node.cli.download_image import (
     MAX_PARALLEL_BLOBS,
@@ -26,7 +25,7 @@ from eagle_node.common.files import is_regular_file
 from eagle_node.common.tasks import map_concurrently
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.hub.documents import HubFile, OnlyInXet, parse_revision, parse_tree
-from eagle_node.hub.names import HubReference, mirror_path
+from eagle_node.hub.names import HubReference, mirror_path, next_page
 from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.files import git_algorithm
 
@@ -157,9 +156,9 @@ async def resolve_model(
     commit = HubReference(reference.repository, parse_revision(body).sha)
     files = []
     all_paths: set[str] = set()
-    page: str | None = mirror + commit.tree_path
-    while page is not None:
-        body, links = await fetcher.document(URL(page, encoded=True).raw_path_qs)
+    pages = [mirror + commit.tree_path]
+    while True:
+        body, links = await fetcher.document(pages[-1])
         tree = parse_tree(body, commit.revision)
         all_paths.update(tree.files)
         for path in tree.matching(patterns):
@@ -169,7 +168,9 @@ async def resolve_model(
                 remedy = "ask for access on its page, and set HF_TOKEN"
                 raise EagleError(f"the hub hides {path} of {reference}: {remedy}")
             files.append(file)
-        page = next_link(links)
+        if (link := next_link(links)) is None:
+            break
+        pages.append(next_page(link, prefix=mirror, read=pages))
     if not files:
         raise EagleError(f"no file of {reference} matches {' '.join(patterns) or '*'}")
     return Model(fetcher, commit, files, all_paths)

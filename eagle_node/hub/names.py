@@ -2,13 +2,13 @@
 
 A repository is a git repository. Its large files are in LFS, and have a SHA-256. The others have
 only an id of git, which is made with SHA-1 or SHA-256. The paths are those that huggingface_hub
-0.36 to 2.9 and llama.cpp request.
+0.36 to 2.10 and llama.cpp request.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Self
 from urllib.parse import quote, unquote
@@ -18,6 +18,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
+from eagle_node.common.errors import Unverifiable
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import PUBLIC_HUB, Config
 from eagle_node.config.values import HUB_NAME
@@ -294,6 +295,22 @@ def name_by_digest(name: str, digest: str) -> str:
     """``registry/repository@digest`` for an image's full name; a model at its commit."""
     repository, _ = split_image(name)
     return f"{repository}@{digest.partition(':')[2] if is_model(name) else digest}"
+
+
+def next_page(link: str, *, prefix: str, read: Collection[str]) -> str:
+    """The path and query that ``link`` names, at a hub or mirror whose paths begin with ``prefix``.
+
+    A cache of a hub may pass on links to the hub itself. Raises `Unverifiable` if the page is among
+    those that were ``read``: olah 0.5 answers each request with the first page.
+    """
+    path = URL(link, encoded=True).raw_path_qs
+    if not path.startswith(f"{prefix}/"):
+        path = prefix + path
+    if path in read:
+        raise Unverifiable(
+            "the hub repeats a page of a list; if --hub-url names a cache, name the hub behind it"
+        )
+    return path
 
 
 def with_hub_links(headers: Mapping[str, str], *, hub: URL, mirror: URL) -> CIMultiDict[str]:

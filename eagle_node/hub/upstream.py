@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager
 
 import msgspec
@@ -19,6 +20,7 @@ from eagle_node.hub.names import (
     ANY_DIGEST,
     FileRoute,
     is_commit,
+    next_page,
     repository_of_file,
     repository_path_of_file,
     without_commit,
@@ -107,7 +109,7 @@ class HubUpstream(Struct, frozen=True):
         resource = replace(resource, quota="api")
         if query.is_page:
             return await (await self._page(resource, query.body)).pack()
-        body = await self._joined_pages(resource)
+        body = await self._joined_pages(resource, query.prefix)
         return Manifest(digest=digest_of(body), size=len(body), body=body)
 
     async def _file(self, name: Name, credentials: Credentials) -> tuple[HubFile, Digest | None]:
@@ -160,16 +162,16 @@ class HubUpstream(Struct, frozen=True):
                 raise _error_of(reply, resource)
             return await Page.read(reply, resource.subject)
 
-    async def _joined_pages(self, resource: Resource) -> bytes:
-        pages: list[bytes] = []
+    async def _joined_pages(self, resource: Resource, prefix: str) -> bytes:
+        pages: dict[str, bytes] = {}
         while len(pages) < _MAX_PAGES:
             page = await self._page(resource)
-            pages.append(page.body)
-            if sum(map(len, pages)) > MAX_MANIFEST:
+            pages[resource.path] = page.body
+            if sum(map(len, pages.values())) > MAX_MANIFEST:
                 raise Unverifiable(f"{resource.subject} has more than {MAX_MANIFEST} bytes")
             if not page.next:
-                return page.body if len(pages) == 1 else _joined(pages, resource.subject)
-            resource = replace(resource, path=URL(page.next, encoded=True).raw_path_qs)
+                return page.body if len(pages) == 1 else _joined(pages.values(), resource.subject)
+            resource = replace(resource, path=next_page(page.next, prefix=prefix, read=pages))
         raise Unverifiable(f"{resource.subject} has more than {_MAX_PAGES} pages")
 
 
@@ -218,7 +220,7 @@ def _facts_in(reply: Reply) -> dict[str, str]:
     return {key: reply.headers.get(name, "") for key, name in own.items()} | found
 
 
-def _joined(pages: list[bytes], subject: str) -> bytes:
+def _joined(pages: Iterable[bytes], subject: str) -> bytes:
     try:
         lists = [msgspec.json.decode(page, type=list[msgspec.Raw]) for page in pages]
     except (msgspec.DecodeError, RecursionError) as error:

@@ -163,6 +163,10 @@ class Hub:
         """Bytes from this offset on are sent in spite of ``pause_at``."""
         self.page_size: int | None = None
         """Entries of a tree's page. By default a large tree has two pages."""
+        self.links_to = ""
+        """The origin in the links to next pages, as a cache passes it on. Empty: its own URL."""
+        self.ignores_cursor = False
+        """Whether it always sends a tree's first page, as olah 0.5 does."""
         self.latency_s = 0.0
         """Each response waits so long."""
         self.refusals: dict[str, int] = {}
@@ -210,6 +214,8 @@ class Hub:
         await asyncio.sleep(self.latency_s)
         if self.status:
             return web.Response(status=self.status)
+        if not (is_ping or request.raw_path.startswith(self.prefix)):
+            raise web.HTTPNotFound
         if found := _FILE.fullmatch(path):
             is_cache = path.startswith("/api/")
             if not is_cache:
@@ -355,8 +361,9 @@ class Hub:
         if request.query.get("recursive") not in _TRUE:
             entries = [each for each in entries if "/" not in each["path"].removeprefix(prefix)]
         size = self.page_size or max(_PAGE, len(entries) // 2 + 1)
-        first = int(request.query.get("cursor", 0))
-        more = f'<{request.url.update_query(cursor=first + size)}>; rel="next"'
+        first = 0 if self.ignores_cursor else int(request.query.get("cursor", 0))
+        url = str(request.url.update_query(cursor=first + size))
+        more = f'<{url.replace(self.url, self.links_to or self.url)}>; rel="next"'
         links = {"Link": more} if first + size < len(entries) else {}
         return web.json_response(entries[first : first + size], headers=links)
 

@@ -82,6 +82,28 @@ async def test_get_writes_a_model_and_skips_what_is_there(tmp_path: Path) -> Non
             await command(node, "get", f"{NAME}@v9", "-o", str(out))
 
 
+async def test_a_cache_of_the_hub_is_asked_for_all_pages_though_it_links_to_the_hub(
+    tmp_path: Path,
+) -> None:
+    async with mirrors(tmp_path, 1, prefix="/cache") as here:
+        here.hub.links_to = "http://hub.invalid"
+        assert format_size(SIZE) in await command(here.nodes[0], "preheat", NAME)
+        await command(here.nodes[0], "get", NAME, "-o", str(tmp_path / "model"))
+    assert files_in(tmp_path / "model") == FILES
+
+
+@pytest.mark.parametrize("name", ["get", "preheat"])
+async def test_a_hub_that_repeats_its_first_page_is_named(tmp_path: Path, name: str) -> None:
+    """So olah 0.5 behaves in front of a hub."""
+    async with mirrors(tmp_path, 1) as here:
+        here.hub.links_to = "http://hub.invalid"
+        here.hub.ignores_cursor = True
+        output = ("-o", str(tmp_path / "model")) if name == "get" else ()
+        with pytest.raises(CommandFailed, match="repeats a page of a list; if --hub-url names"):
+            await command(here.nodes[0], name, NAME, *output)
+        assert len(here.hub.requests) < 10
+
+
 async def test_all_files_of_a_large_repository_are_listed_and_pinned(tmp_path: Path) -> None:
     files = {f"data/{number}.bin": b"shard %d" % number for number in range(1100)}
     async with mirrors(tmp_path, 1) as here:
