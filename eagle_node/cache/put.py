@@ -85,6 +85,25 @@ async def _fill(file: BlobFile, read: Read) -> None:
         offset += len(data)
 
 
+async def repair_from_stream(cache: BlobCache, digest: Digest, read: Read) -> None:
+    """Read all bytes of a cached blob, and write the damaged pieces. Clients that wait get them.
+
+    Raises `DigestMismatch`, `DiskFailure` or the error of ``read``.
+    """
+    if (handle := await cache.open(digest)) is None:
+        raise DiskFailure(cache.problem or f"{digest} cannot be read")
+    with handle:
+        file = handle.file
+        for start in range(0, file.size, _STEP):
+            part = ByteRange(start, min(file.size, start + _STEP))
+            data = memoryview(await read(part.length))
+            for gap in file.missing(part):
+                if (writer := await file.claim(gap)) is not None:  # else a download writes it
+                    with writer:
+                        await file.run(writer.write, data[gap.start - start :][: writer.left])
+        await cache.commit(file)
+
+
 async def copy_external(cache: BlobCache, digest: Digest, origin: Origin) -> None:
     """Give a replica that only another program's store has a copy in the cache's own files.
 

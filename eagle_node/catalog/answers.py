@@ -48,6 +48,13 @@ from eagle_node.upstream.upstreams import Upstreams
 AskOrigin = Callable[[], Awaitable[Manifest]]
 _ByReference = dict[str, Imported]
 """The imports of one repository, by tag, digest or revision."""
+_REF_KINDS = {
+    "refs/heads/": "branches",
+    "refs/tags/": "tags",
+    "refs/convert/": "converts",
+    "refs/pr/": "pullRequests",
+}
+"""How a git ref begins, and the list of a hub's ``refs`` that has it."""
 
 
 class CatalogIndex:
@@ -327,12 +334,16 @@ def _revision(model: HubReference, imported: Imported, *, with_hashes: bool) -> 
 
 
 def _refs(revisions: _ByReference) -> dict[str, Any]:
-    branches = [
-        {"name": name, "ref": f"refs/heads/{name}", "targetCommit": each.content.commit}
-        for name, each in revisions.items()
-        if name != each.content.commit
-    ]
-    return {"branches": branches, "tags": [], "converts": []}
+    """An import does not know whether a plain name is a tag, so that counts as a branch."""
+    refs: dict[str, Any] = {kind: [] for kind in _REF_KINDS.values()}
+    for revision, each in revisions.items():
+        if revision == each.content.commit:
+            continue
+        prefix = next((start for start in _REF_KINDS if revision.startswith(start)), "refs/heads/")
+        name = revision.removeprefix(prefix)
+        described = {"name": name, "ref": prefix + name, "targetCommit": each.content.commit}
+        refs[_REF_KINDS[prefix]].append(described)
+    return refs
 
 
 def _tree(content: Content, directory: str, *, is_recursive: bool) -> list[dict[str, Any]]:

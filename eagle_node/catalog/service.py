@@ -18,7 +18,7 @@ from msgspec import Struct
 from eagle_node.api import schema
 from eagle_node.api.server import ApiError
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.put import copy_external, put_stream
+from eagle_node.cache.put import copy_external, put_stream, repair_from_stream
 from eagle_node.catalog.catalog import Catalog, Imported
 from eagle_node.catalog.contents import (
     check_content,
@@ -162,10 +162,11 @@ class ImportService(Struct, frozen=True, kw_only=True):
             if self.cache.has_own_copy(digest) and await self.cache.verify(digest):
                 for start in range(0, size, _SKIPPED):
                     await body.readexactly(min(_SKIPPED, size - start))
-                continue
-            if not await self.cache.space.drop(digest):  # a damaged copy is replaced
+            elif self.cache.has_own_copy(digest):  # `verify` removes a copy with wrong hashes
+                await repair_from_stream(self.cache, digest, body.readexactly)
+            else:
                 added.append(digest)
-            await put_stream(self.cache, digest, size, IMPORTED, body.readexactly)
+                await put_stream(self.cache, digest, size, IMPORTED, body.readexactly)
 
     async def _require_all(self, body: StreamReader, blobs: Mapping[Digest, int]) -> None:
         for digest, size in blobs.items():

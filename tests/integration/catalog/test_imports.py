@@ -75,6 +75,14 @@ async def node(tmp_path: Path, member: tuple[str, ...]) -> AsyncIterator[Node]:
         assert "Traceback" not in started.log()
 
 
+def damage(node: Node, digest: str, offset: int = 0) -> None:
+    """Change some bytes of a cached blob."""
+    files = node.directory.rglob(f"*{digest[-40:]}/*")
+    with max(files, key=lambda each: each.stat().st_size).open("r+b") as file:
+        file.seek(offset)
+        file.write(b"damage")
+
+
 async def test_runtimes_pull_what_real_tools_have_exported(
     tmp_path: Path, node: Node, image: Image
 ) -> None:
@@ -341,14 +349,40 @@ async def test_a_replica_survives_a_smaller_cache_and_repairs_itself(
         await imported(first, image.layout, IMAGE)
         async with eagle_node(tmp_path / "b", *join, "--name=b") as second:
             await until_value(lambda: holders(first), {IMAGE: ["a", "b"]}.__eq__)
-            files = (tmp_path / "b").rglob(f"*{layer[-40:]}/*")
-            with max(files, key=lambda each: each.stat().st_size).open("r+b") as file:
-                file.write(b"damage")
+            damage(second, layer)
             verify = partial(http.request, "POST", f"{second.api_url}/v1/blobs/{layer}/verify")
             assert (await verify(json={})).status == 409
             await until_value(partial(verify, json={}), lambda answer: answer.status == 200)
     async with eagle_node(tmp_path / "b", *member, "--cache-size=1M") as alone:
         await pull_blob(alone, layer)
+
+
+async def test_another_import_repairs_the_only_replica_while_it_is_in_use(
+    tmp_path: Path, member: tuple[str, ...]
+) -> None:
+    """A client that reads slowly holds the blob open. It then gets the repaired pieces."""
+    image = random_image(tmp_path / "large", [40 * MIB + 512])
+    layer = image.layers[0]
+    async with eagle_node(tmp_path / "a", *member) as node, http.client() as session:
+        await imported(node, image.layout, IMAGE)
+        await node.restart()  # fresh pieces are not verified again
+        for offset in (32 * MIB - 3, layer.size - 6):
+            damage(node, layer.digest, offset)
+        async with session.get(blob_url(node, layer.digest)) as answer:
+            (row,) = await imported(node, image.layout, IMAGE)
+            assert digest_of(await answer.read()) == layer.digest
+        assert len(row["holders"]) == 1
+        await node.restart()
+        await pull_blob(node, layer.digest)
+
+
+async def test_the_refs_of_an_imported_model_are_sorted_by_kind(tmp_path: Path, node: Node) -> None:
+    model = write(tmp_path / "model" / "weights", "w").parent
+    await imported(node, model, "hf://acme/model", "hf://acme/model@refs/pr/1")
+    client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
+    refs = "vars(hub.list_repo_refs('acme/model', include_pull_requests=True))"
+    found = await client.call(f"{{kind: [e.ref for e in each] for kind, each in {refs}.items()}}")
+    assert (found["branches"], found["pull_requests"]) == (["refs/heads/main"], ["refs/pr/1"])
 
 
 async def test_an_import_outlasts_a_rotation_of_the_key(node: Node, image: Image) -> None:
