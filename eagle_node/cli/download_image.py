@@ -309,6 +309,9 @@ class Fetcher:
             text = f"no node answers at {self._proxy}: {error_text(error)}"
             remedy = "start one with eagle-node run, or name another with --proxy"
             raise Unavailable(f"{text}; {remedy}") from error
+        except aiohttp.ClientPayloadError as error:
+            text = f"the node at {self._proxy} has broken off the download"
+            raise Unavailable(f"{text}; its log says why") from error
         except (aiohttp.ClientError, TimeoutError) as error:
             raise Unavailable(f"{self._proxy}: {error_text(error)}") from error
 
@@ -379,6 +382,12 @@ class RemoteImage(Struct, frozen=True):
         """The index or manifest that ``index.json`` refers to."""
         return (self.indexes or self.manifests)[0]
 
+    @property
+    def foreign_layers_notice(self) -> str:
+        """See `images.foreign_layers_notice`."""
+        bodies = (each.body for each in (*self.indexes, *self.manifests))
+        return images.foreign_layers_notice(bodies, image=str(self.name))
+
     async def download_blobs(self, directory: Path | None, bars: ProgressBars) -> None:
         """Write the blobs that ``directory`` lacks. Without one, only the node keeps them."""
 
@@ -440,6 +449,8 @@ class RemoteImage(Struct, frozen=True):
         if kind := images.artifact_config_type(self.manifests[0].body):
             what = f"{self.name} is no image: its config has the type {kind[:200]!r}"
             raise EagleError(f"{what}; use --format oci or oci-archive")
+        if notice := self.foreign_layers_notice:
+            raise EagleError(f"{notice}; Docker cannot load that, so use --format oci-archive")
 
     async def _layout_in(self, parent: Path, bars: ProgressBars) -> Path:
         layout = parent / digest_hex(self.top.digest)

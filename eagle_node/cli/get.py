@@ -26,12 +26,12 @@ from eagle_node.cli.download_image import (
 )
 from eagle_node.cli.download_model import format_paths, hub_token, resolve_model
 from eagle_node.cli.node_api import api_client, is_api_of_proxy, proxy_url
-from eagle_node.cli.output import Exit
+from eagle_node.cli.output import Exit, print_notice
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, Unavailable, UsageError
 from eagle_node.common.files import is_directory, is_regular_file
 from eagle_node.common.tasks import background
-from eagle_node.common.text import format_size, printable
+from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest, digest_hex, parse_digest
 from eagle_node.hub.names import HubReference, is_model, model_digest, parse_model
 from eagle_node.registry.credentials import login_of_caller
@@ -211,6 +211,8 @@ class _GetCommand:
                     await image.to_archive(out, bars, is_for_docker=form == "docker")
             else:
                 await image.download_blobs(None, bars)
+        if notice := image.foreign_layers_notice:
+            print_notice(notice)
         return image.top.digest, size
 
     async def _get_model(self, fetcher: Fetcher, name: HubReference) -> tuple[Digest, int]:
@@ -222,7 +224,7 @@ class _GetCommand:
         if listed := await asyncio.to_thread(format_paths, extra):
             notice = f"{self._out} also has files that are not in this commit: {listed}"
             remedy = "delete those of another commit, or clients may load them"
-            print(printable(f"eagle-node: {notice}; {remedy}"), file=sys.stderr)
+            print_notice(f"{notice}; {remedy}")
         return model_digest(model.commit.revision), model.size
 
     @contextmanager

@@ -34,11 +34,11 @@ from eagle_node.cli.get import authorization_for
 from eagle_node.cli.images import accepted
 from eagle_node.cli.import_formats import ImageArchive, missing_files, model_contents, model_folder
 from eagle_node.cli.node_api import api_client, proxy_url
-from eagle_node.cli.output import print_json
+from eagle_node.cli.output import print_json, print_notice
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, UsageError
 from eagle_node.common.files import exists, is_directory
 from eagle_node.common.layout import MAX_SIZE
-from eagle_node.common.text import format_size, printable
+from eagle_node.common.text import format_size
 from eagle_node.common.values import Digest
 from eagle_node.hub.names import (
     full_name,
@@ -48,7 +48,7 @@ from eagle_node.hub.names import (
     parse_model,
     split_image,
 )
-from eagle_node.registry.images import parse_image
+from eagle_node.registry.images import foreign_layers_notice, parse_image
 from eagle_node.registry.names import DOCKER_HUB, BadName
 
 _STDIN = "-"
@@ -139,7 +139,7 @@ def _import_archive(
         contents = model_contents(archive, files, names, is_whole=not arguments.include)
         if missing := format_paths(missing_files(archive, files)):
             remedy = "if clients need them, finish the download and import it again"
-            _notify(f"{archive.name} lacks files of its commit: {missing}; {remedy}")
+            print_notice(f"{archive.name} lacks files of its commit: {missing}; {remedy}")
     else:
         contents = asyncio.run(ImageArchive(archive, files).contents(names))
     blobs = {digest: size for each in contents.values() for digest, size in each.blobs.items()}
@@ -171,6 +171,10 @@ async def _upload(
     """An error of ``frames`` breaks the request off, and is raised."""
     names = tuple(UploadedName(name, content) for name, content in contents.items())
     failures: list[EagleError] = []
+    for name, content in contents.items():
+        bodies = (each.body for each in content.manifests.values()) if content else ()
+        if notice := foreign_layers_notice(bodies, image=name):
+            print_notice(notice)
 
     async def body() -> AsyncIterator[bytes]:
         yield msgspec.json.encode(Upload(names=names, replicas=arguments.replicas)) + b"\n"
@@ -203,7 +207,7 @@ async def _import_name(
         remedy = (
             f"for what its origin has now, first run eagle-node images {earlier.image} --remove"
         )
-        _notify(f"{source} is imported already, and is taken from that import; {remedy}")
+        print_notice(f"{source} is imported already, and is taken from that import; {remedy}")
     try:
         async with aclosing(Fetcher(proxy_url(arguments), authorization)) as fetcher:
             if is_model(source):
@@ -240,7 +244,7 @@ async def _import_cached(
         imported = await _upload(arguments, {name: None}, iter(()))
     except EagleError as error:
         raise EagleError(f"{failure}; {error}") from error
-    _notify(f"{name} cannot be pulled ({failure}), so it was taken from this node's cache")
+    print_notice(f"{name} cannot be pulled ({failure}), so it was taken from this node's cache")
     return imported
 
 
@@ -282,10 +286,6 @@ def _check_size(name: str, size: int, cache_size: int) -> None:
     if 0 < cache_size < size:
         sizes = f"{format_size(size)}, but the node's cache has {format_size(cache_size)}"
         raise NoSpace(f"{name} has {sizes}; raise --cache-size, or import on another host")
-
-
-def _notify(notice: str) -> None:
-    print(printable(f"eagle-node: {notice}"), file=sys.stderr)
 
 
 def _print(imported: schema.Imports, *, as_json: bool) -> None:

@@ -13,6 +13,7 @@ from msgspec import to_builtins
 
 from eagle_node.common.errors import Finding, Level
 from eagle_node.common.files import is_regular_file
+from eagle_node.common.text import printable
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -46,6 +47,11 @@ def own_command() -> list[str]:
 def print_json(document: object) -> None:
     """Print ``document``, which may contain `Struct` values, as indented JSON."""
     print(json.dumps(to_builtins(document), indent=2))
+
+
+def print_notice(notice: str) -> None:
+    """Print one line beside a command's result, on standard error."""
+    print(printable(f"eagle-node: {notice}"), file=sys.stderr)
 
 
 def new_console(*, stderr: bool = False) -> Console:

@@ -161,6 +161,18 @@ def all_image_blobs(body: bytes, *, image: str) -> Sequence[BlobDescriptor]:
     raise Unavailable(why, remedy=remedy)
 
 
+def foreign_layers_notice(manifests: Iterable[bytes], *, image: str) -> str:
+    """What a copy of these manifests lacks, for its user; empty if they have no foreign layer."""
+    documents = (each for each in map(_manifest_document, manifests) if isinstance(each, dict))
+    lists = (each["layers"] for each in documents if isinstance(each.get("layers"), list))
+    if not any(_is_foreign(layer) for layers in lists for layer in layers):
+        return ""
+    return (
+        f"{image} has foreign layers, which are left out: each runtime downloads them from the "
+        "URLs in its manifest"
+    )
+
+
 def image_config(body: bytes) -> BlobDescriptor | None:
     """The config descriptor of an image manifest. None if it is missing or too large."""
     match _manifest_document(body):

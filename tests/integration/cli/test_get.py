@@ -21,10 +21,11 @@ from eagle_node.api.client import ApiClient
 from eagle_node.cli.download_image import FULL_NAME, Fetcher
 from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
-from tests.integration.content.documents import artifact
+from tests.integration.catalog import commands
+from tests.integration.content import documents
 from tests.support import MIB, http, write
 from tests.support.images import Image, many_layers_image, push, random_image
-from tests.support.node import EAGLE_NODE, Node, eagle_node
+from tests.support.node import EAGLE_NODE, ELECTED, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.origin import NAME, Behaviour
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, traffic
@@ -78,7 +79,7 @@ async def test_the_registry_sends_an_image_once_for_all_formats(
 
 async def test_a_chart_is_not_written_as_an_archive_for_docker(tmp_path: Path) -> None:
     config = "application/vnd.cncf.helm.config.v1+json"
-    chart = artifact("chart", config, ("application/x-tar", b"chart"))
+    chart = documents.artifact("chart", config, ("application/x-tar", b"chart"))
     out = tmp_path / "chart.tar"
     async with site(tmp_path) as here:
         await chart.push(here.registry, REPOSITORY, "latest")
@@ -87,6 +88,35 @@ async def test_a_chart_is_not_written_as_an_archive_for_docker(tmp_path: Path) -
             await get(node, IMAGE, out, "--format", "docker")
         assert not out.exists()
         await get(node, IMAGE, out, "--format", "oci-archive")
+
+
+async def test_a_copy_without_its_foreign_layers_says_so(tmp_path: Path) -> None:
+    own = documents.image("own", docker=True)
+    manifest = json.loads(own.body)
+    kind = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip"
+    manifest["layers"].insert(0, documents.descriptor(kind, b"base", urls=["https://a.test/base"]))
+    member = (*ELECTED, UNMEASURED, *cluster_key(tmp_path / "key"))
+    async with scripted_site(tmp_path) as here:
+        for blob in own.blobs:
+            here.registry.add(blob)
+        here.registry.add_manifest("latest", json.dumps(manifest).encode())
+        node = await here.node("a", *member)
+        with pytest.raises(CommandFailed, match=r"has foreign layers.*use --format oci-archive"):
+            await get(node, IMAGE, tmp_path / "app.tar", "--format=docker")
+        copied = await run(command(node, IMAGE, "-o", tmp_path / "app"))
+        assert f"{IMAGE} has foreign layers, which are left out" in copied.stderr
+        for source in (tmp_path / "app", IMAGE):
+            assert "has foreign layers" in (await commands.command(node, "import", source)).stderr
+
+
+async def test_a_download_that_the_node_breaks_off_points_to_its_log(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path) as here:
+        node, digest = await here.node("a"), here.registry.add_random(4 * MIB)
+        here.registry.always(digest, Behaviour(wrong=True, rate=8 * MIB))
+        blob = f"{NAME}/{REPOSITORY}@{digest}"
+        with pytest.raises(CommandFailed, match="has broken off the download; its log says why"):
+            await run(command(node, blob, "--blob", "--format=cache"))
+        await node.until_logged(f"fetching {digest} failed")
 
 
 async def test_a_preheated_image_is_listed_and_can_be_pinned(tmp_path: Path, image: Image) -> None:
