@@ -64,8 +64,8 @@ def required(parts: Parts, service: ImportService | None) -> ImportService:
         return service
     if parts.key_file is None:
         raise ApiError(f"imports need a cluster key; {GET_A_KEY}", status=409)
-    why = "imports are made on a member of the cluster's gossip, and this node has only fixed roles"
-    raise ApiError(f"{why}; use a host with --role auto", status=409)
+    why = "imports need a member of the cluster, and this node was removed, or has only fixed roles"
+    raise ApiError(f"{why}; use a member with --role auto", status=409)
 
 
 async def take_upload(

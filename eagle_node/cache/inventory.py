@@ -337,6 +337,8 @@ class Inventory:
             return ""
         free = format_size(max(0, self._free_bytes))
         text = f"is full: {free} are free, and {format_size(self.reserve)} are reserved"
-        if pinned := self.pinned_bytes:
+        if pinned := sum(self._verified.get(each, 0) for each in self._pins - self._replicas):
             return f"{text}; pinned blobs hold {format_size(pinned)} (images --unpin)"
+        if replicas := self.pinned_bytes:
+            return f"{text}; replicas of imports hold {format_size(replicas)} (images --imported)"
         return f"{text}; the cache has given back what it can"

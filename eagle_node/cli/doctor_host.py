@@ -24,6 +24,7 @@ from eagle_node.common.local_sockets import tcp_listeners
 from eagle_node.common.net import Address, bind_address, is_of_this_host
 from eagle_node.common.text import format_size
 from eagle_node.config.config import Config
+from eagle_node.config.shared import is_shared_certificate
 from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.runtimes.external_files import StoreUnreadable
 from eagle_node.runtimes.model_caches import configured_stores
@@ -389,6 +390,8 @@ def _check_certificates(registry: RegistryConfig, now: datetime.datetime) -> Ite
         if path is None:
             continue
         remedy = f"put a valid PEM certificate into {path}"
+        if is_shared_certificate(path):
+            remedy = "repeat eagle-node config set --cluster registry NAME with a valid ca-file"
         try:
             certificates = x509.load_pem_x509_certificates(path.read_bytes())
         except OSError as failure:

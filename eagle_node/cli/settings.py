@@ -185,14 +185,13 @@ def _make_directory(path: Path) -> None:
         path.chmod(0o755)  # whatever the umask: the service must read it
 
 
-def write_error(error: OSError) -> UsageError:
-    """A failed write of the node's files, with the way out."""
+def write_error(
+    error: OSError, *, otherwise: str = "name another place with --config FILE"
+) -> UsageError:
+    """A failed write of the node's files, with the way out, and what to do ``otherwise``."""
     remedies = {errno.EROFS: "make it writable", errno.ENOSPC: "make room there"}
     remedy = remedies.get(error.errno or 0, "run this as root")
-    return UsageError(
-        f"cannot write {error.filename}: {error.strerror}; {remedy}, or name another place with "
-        "--config FILE"
-    )
+    return UsageError(f"cannot write {error.filename}: {error.strerror}; {remedy}, or {otherwise}")
 
 
 def config(arguments: argparse.Namespace) -> None:
@@ -450,7 +449,7 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
         try:
             write_settings(data_dir, new)
         except OSError as error:
-            raise write_error(error) from error
+            raise write_error(error, otherwise="use another host of the cluster") from error
         old = await until_shared(loaded) if is_member else read_settings(data_dir)
         if old is None:
             raise Unavailable(

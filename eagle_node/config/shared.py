@@ -207,6 +207,11 @@ def certificate_name(pem: str) -> str:
     return f"{_CERTIFICATE_PREFIX}{hashlib.sha256(pem.encode()).hexdigest()[:16]}.pem"
 
 
+def is_shared_certificate(path: Path) -> bool:
+    """Whether `write_settings` has written the file, and so undoes each change of it."""
+    return path.name.startswith(_CERTIFICATE_PREFIX)
+
+
 def tables_in(value: object) -> list[dict[str, Any]]:
     """The tables in the TOML value of an option, and those of their mirrors."""
     if isinstance(value, dict):

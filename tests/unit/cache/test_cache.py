@@ -161,6 +161,17 @@ async def test_the_disk_reserve_applies_whatever_the_limit(tmp_path: Path) -> No
         assert "reserved" in cache.problem
 
 
+async def test_a_full_disk_names_what_the_cache_cannot_give_back(tmp_path: Path) -> None:
+    """``--unpin`` frees no replica."""
+    async with make_cache(tmp_path) as cache:
+        digest = await ingest(cache, DATA)
+        await cache.space.pin(digest, pinned=True)
+        cache.space.set_reserve(shutil.disk_usage(tmp_path).total * 2)
+        assert cache.problem.endswith("(images --unpin)")
+        cache.space.set_replicas([digest])
+        assert "replicas of imports hold" in cache.problem
+
+
 async def test_an_open_temporary_file_counts_against_the_limit(cache: BlobCache) -> None:
     cache.space.resize(4 * MIB)
     async with cache.space.temporary_file(3 * MIB):

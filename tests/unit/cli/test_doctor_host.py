@@ -18,6 +18,7 @@ from eagle_node.cli.node_api import running_node
 from eagle_node.common.errors import Finding
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
+from eagle_node.config.shared import certificate_name
 from eagle_node.config.values import VIP, RegistryConfig, Role
 from eagle_node.runtimes.containerd_store import STORE
 from eagle_node.security.cluster_key import create_key_file
@@ -141,6 +142,14 @@ def test_a_certificate_is_a_warning_in_its_last_month(days: int, level: str) -> 
     now = datetime.now(UTC) + timedelta(days=days)
     (finding,) = check_secrets(replace(NODE, registry=(registry,)), now=now, is_running=True)
     assert (finding.subject, finding.level) == ("registry r", level)
+
+
+def test_a_certificate_of_the_cluster_is_renewed_by_its_setting() -> None:
+    """The node would write the former one into its file again."""
+    pem = issue(Path("tls"), expired=True).certificate.read_text()
+    registry = replace(REGISTRY, ca_file=write(Path(certificate_name(pem)), pem))
+    (finding,) = about("registry r", registry=(registry,))
+    assert "config set --cluster registry" in finding.remedy
 
 
 def test_the_content_store_is_counted_or_reported_with_a_remedy(tmp_path: Path) -> None:
