@@ -66,6 +66,9 @@ class SettingsSync:
         self._entries: Mapping[str, str] = {}
         self._publish_at = math.inf
         self._write_error = ""
+        self._latest = SharedSettings()
+        """The latest version that the store has had. A node with a full disk may lose its store
+        before it can save that, and one that was removed hears nothing of it again."""
         self.own = SharedSettings()
         """This node's copy."""
         self.stored = SharedSettings()
@@ -77,13 +80,11 @@ class SettingsSync:
             await self._read_copy()
             if (state := self._cluster.state) is not None:
                 self._read_store(state.settings, self._key_file.keys)
-                differs = self.stored.version > 0 and self.stored != self.own
-                if self.stored.version >= self.own.version and differs:
-                    await self._adopt()  # of the same version, if the copy is damaged or second
-                if self.stored.version >= self.own.version:
-                    self._publish_at = math.inf
-                elif state.is_available:
-                    await self._publish_when_due()
+            await self._adopt_latest()
+            if self.stored.version >= self.own.version:
+                self._publish_at = math.inf
+            elif state is not None and state.is_available:
+                await self._publish_when_due()
             await self._report_change()
             await ticks.sleep(_TICK_S)
 
@@ -114,6 +115,8 @@ class SettingsSync:
         self._entries = dict(entries)
         self._keys = keys
         self.stored = self.verify(entries)
+        if self.stored.version >= self._latest.version:
+            self._latest = self.stored
 
     async def _read_copy(self) -> None:
         version = file_version(self._path)
@@ -127,7 +130,7 @@ class SettingsSync:
 
     async def _report_change(self) -> None:
         """A node that leaves must tell the cluster first: ``on_change`` ends its membership."""
-        is_leaving = self._node_id in self.own.removed and self.own.revision > self.stored.revision
+        is_leaving = self._node_id in self.own.removed and self.own.revision > self._latest.revision
         if self._has_changed and not is_leaving:
             self._has_changed = False
             await self._on_change()
@@ -137,15 +140,20 @@ class SettingsSync:
         if await asyncio.to_thread(stored_node_id, self._data_dir) != self._node_id:
             await asyncio.Event().wait()
 
-    async def _adopt(self) -> None:
+    async def _adopt_latest(self) -> None:
+        """It also replaces a copy of the same version, which is damaged or has come second."""
+        latest = self._latest
+        if not latest.version or latest.version < self.own.version or latest == self.own:
+            self._write_error = ""
+            return
         await self._stop_if_replaced()
         try:
-            await asyncio.to_thread(write_settings, self._data_dir, self.stored)
+            await asyncio.to_thread(write_settings, self._data_dir, latest)
         except OSError as error:
             self._write_error = str(error.strerror)
             return
         self._write_error = ""
-        log.info("the cluster's settings are at version %d", self.stored.version)
+        log.info("the cluster's settings are at version %d", latest.version)
         await self._read_copy()
 
     async def _publish_when_due(self) -> None:

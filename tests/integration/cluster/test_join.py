@@ -20,6 +20,7 @@ import pytest
 
 from eagle_node.cli.rotate import record_removal
 from eagle_node.cli.settings import SET_FILE, ConfigFiles
+from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
@@ -41,7 +42,7 @@ from tests.support.images import push, random_image
 from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour
-from tests.support.process import CommandFailed, running
+from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site
@@ -515,6 +516,25 @@ async def test_a_removed_host_leaves_though_a_client_keeps_it_busy(hosts: Hosts)
         await removed.until_logged("starts again to apply its removal")
         await removed.until_status(lambda status: states(status) == [("a", "alive")])
     await pull_blob(removed, hosts.site.registry.add_random(MIB))
+
+
+@pytest.mark.slow
+async def test_a_host_with_a_full_disk_learns_of_its_removal_once_it_has_room(hosts: Hosts) -> None:
+    """It is no voter, so it hears of that without a write. Later it forgets its cluster."""
+    disk = hosts.config("c").parent / "data"
+    await run(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(disk)])
+    hosts.site.stack.push_async_callback(run, ["umount", "--lazy", str(disk)])
+    _, removed = await hosts.cluster("a", "c", flags=("--cache-reserve=0",))
+    with suppress(OSError):
+        (disk / "filler").write_bytes(bytes(8 * MIB))
+    refusal = await hosts.refused("c", "config", "set", "--cluster", "upload-limit", "1G")
+    assert "make room there, or use another host of the cluster" in refusal
+    await hosts.run("a", "remove", "c")
+    await removed.until_status(lambda status: "cannot be saved" in str(status["problems"]))
+    await asyncio.sleep(RaftTiming().forget_s + 5)
+    (disk / "filler").unlink()
+    status = await removed.until_status(lambda status: "was removed" in str(status["problems"]))
+    assert "cannot be saved" not in str(status["problems"])
 
 
 async def test_a_removal_that_another_has_replaced_is_recorded_again(hosts: Hosts) -> None:
