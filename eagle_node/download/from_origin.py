@@ -13,7 +13,14 @@ from functools import partial
 
 from eagle_node.cache.blob_file import BlobFile, Writer
 from eagle_node.common import clock
-from eagle_node.common.errors import Denied, EagleError, Unavailable, is_outage
+from eagle_node.common.errors import (
+    Denied,
+    DigestMismatch,
+    EagleError,
+    SizeMismatch,
+    Unavailable,
+    is_outage,
+)
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, monotonic
 from eagle_node.common.tracing import note, span
@@ -435,7 +442,13 @@ class OriginSource:
         ):
             await self._wait_for_turn(download, fetch)
         log.debug("%s: fetching it from %s", download.digest, request.blob.registry)
+        download.finished.add_done_callback(partial(self._note_if_wrong, download.digest))
         await fetch.run()
+
+    def _note_if_wrong(self, digest: Digest, finished: asyncio.Future[None]) -> None:
+        error = None if finished.cancelled() else finished.exception()
+        if isinstance(error, DigestMismatch | SizeMismatch):
+            self._upstreams.note_wrong_bytes(digest)
 
     def _fetch_from(self, server: str, download: Download, source: ByteSource) -> OriginFetch:
         parallelism = self._parallelism.get(server) or Parallelism()

@@ -159,6 +159,10 @@ class RegistryClient(RegistryApi):
         self._reads: set[_Read] = set()
         self._pings = SingleFlight[str, int]("registry ping")
         self._sizes = BoundedDict[str, int](_MAX_SIZES)
+        self._mirrored_by = BoundedDict[str, str](_MAX_SIZES)
+        """The mirror that has last sent bytes of each blob."""
+        self._wrong_copies = BoundedDict[tuple[str, str], None](_MAX_SIZES)
+        """Mirror and digest of each copy that has not had its digest."""
         self._clock = clock
         self._redirects = ExpiringDict[Resource, RegistryRequest](
             _MAX_REDIRECTS_KEPT, _REDIRECT_TTL_S, clock=clock, kind=DocumentCache
@@ -195,6 +199,13 @@ class RegistryClient(RegistryApi):
     def forget_sizes(self) -> None:
         """Take back all of `remember_size`."""
         self._sizes.clear()
+
+    def note_wrong_bytes(self, digest: Digest) -> None:
+        """A download has not had its digest. A mirror that has sent it is asked last for it."""
+        if (mirror := self._mirrored_by.pop(digest, None)) is not None:
+            text = "mirror %s has sent wrong bytes for %s; it is now asked last for that blob"
+            log.warning(text, mirror, digest)
+            self._wrong_copies[mirror, digest] = None
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials for the registry and its mirrors: without a login, anonymous ones."""
@@ -409,33 +420,38 @@ class RegistryClient(RegistryApi):
     async def _get(self, resource: Resource, wanted: RequestedRange) -> AsyncIterator[Reply]:
         """A range goes straight to the storage that the registry has just redirected to."""
         if wanted.headers() and (reply := await self._get_from_storage(resource, wanted)):
-            with closing(reply), self._noting_stall(resource, reply):
+            with closing(reply), self._watching_server(resource, reply):
                 yield reply
             return
         async with self.read("GET", resource, wanted.headers(), is_for_thread=True) as reply:
             if reply.was_redirected and reply.status in (200, 206):
                 self._redirects[resource] = reply.request
-            with self._noting_stall(resource, reply):
+            with self._watching_server(resource, reply):
                 yield reply
 
     @contextmanager
-    def _noting_stall(self, resource: Resource, reply: Reply) -> Iterator[None]:
-        """If the body stalls in the block, the download resumes at another server, if any."""
+    def _watching_server(self, resource: Resource, reply: Reply) -> Iterator[None]:
+        """Note who sends the blob. If its body stalls in the block, another server resumes it."""
+        mirrors = self.endpoints.mirrors_of(resource.repository.registry)
+        server = reply.request.endpoint
+        if server in mirrors:
+            self._mirrored_by[resource.digest] = server.name
+        else:
+            self._mirrored_by.pop(resource.digest, None)
         try:
             yield
         finally:
-            mirrors = self.endpoints.mirrors_of(resource.repository.registry)
             if reply.stall and resource.mirrored_as and mirrors:
                 log.info(
                     "%s: its server is asked last for a while: %s", resource.subject, reply.stall
                 )
-                server = reply.request.endpoint
                 self.health.stalled(server.name, reply.stall, is_mirror=server in mirrors)
                 self._redirects.pop(resource, None)
 
     async def _get_from_storage(self, resource: Resource, wanted: RequestedRange) -> Reply | None:
         """None at any failure: the signature of the URL may have expired."""
-        if (request := self._redirects.get(resource)) is None:
+        request = self._redirects.get(resource)
+        if request is None or (request.endpoint.name, resource.digest) in self._wrong_copies:
             return None
         with suppress(Unavailable, TimeoutError):
             headers = {**request.headers, **wanted.headers()}
@@ -490,6 +506,7 @@ class RegistryClient(RegistryApi):
         A POST with a ``body`` must change nothing, because it may be sent twice. As in containerd,
         the first mirror that succeeds is used; after any other outcome or a timeout the next one is
         asked, and at last the registry. For a blob, the server that has stalled last comes last.
+        A mirror that has sent wrong bytes of that blob comes after all others.
         """
         repository = resource.repository
         endpoint = self.endpoints.of(repository.registry)
@@ -523,6 +540,7 @@ class RegistryClient(RegistryApi):
             servers.append((endpoint.name, ask_registry))
             if is_for_thread:
                 servers.sort(key=lambda server: self.health.stalled_at(server[0]))
+            servers.sort(key=lambda server: (server[0], resource.digest) in self._wrong_copies)
             yield await self._waiter.first_success(servers, ask_registry)
 
     def _mirrors_for(self, resource: Resource) -> list[RegistryEndpoint]:
@@ -565,6 +583,8 @@ class RegistryClient(RegistryApi):
             try:
                 async with clock.timeout(self._ping_after_s, unless=answers_pings):
                     reply = await attempt.enter_async_context(sending)
+                if reply.status == 200:
+                    self._refuse_web_page(resource, reply, content_length(reply.headers))
             except (EagleError, TimeoutError) as error:
                 outcome = error_text(error)
             else:

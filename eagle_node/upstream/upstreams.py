@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from eagle_node.common.errors import Unverifiable
-from eagle_node.common.values import Origin
+from eagle_node.common.values import Digest, Origin
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
@@ -70,6 +70,10 @@ class Upstreams(RegistryApi):
     def is_slow(self, registry: str) -> bool:
         """See `RegistryClient.is_slow`."""
         return self._client.is_slow(registry)
+
+    def note_wrong_bytes(self, digest: Digest) -> None:
+        """See `RegistryClient.note_wrong_bytes`."""
+        self._client.note_wrong_bytes(digest)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the origin will see."""

@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
+import aiohttp
 import pytest
 from aiohttp import web
 
@@ -139,6 +140,30 @@ async def test_the_registry_continues_a_blob_whose_body_a_mirror_holds_back(
             await pull_blob(node, digest)
             assert registry.sent(digest) == 2 * MIB
             assert mirror.host in str((await node.status())["registries"]["unavailable"])
+
+
+@pytest.mark.parametrize("is_redirected", [False, True], ids=["mirror", "its storage"])
+async def test_after_wrong_bytes_of_a_mirror_the_registry_sends_that_blob(
+    tmp_path: Path, is_redirected: bool
+) -> None:
+    async with (
+        scripted_origin() as mirror,
+        scripted_origin() as storage,
+        scripted_origin() as registry,
+    ):
+        (digest,) = {each.add_random(3 * MIB) for each in (mirror, storage, registry)}
+        (sound,) = {each.add(b"another blob") for each in (mirror, registry)}
+        mirror.always(digest, Behaviour(redirect=storage.url))
+        (storage if is_redirected else mirror).always(digest, Behaviour(wrong=True, rate=8 * MIB))
+        async with eagle_node(tmp_path / "node", _through(mirror, tmp_path, registry.url)) as node:
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await http.get(blob_url(node, digest))
+            await node.until_logged(f"mirror {mirror.host} has sent wrong bytes for {digest}")
+            part = await http.get(blob_url(node, digest), headers={"Range": "bytes=9-99"})
+            assert part.body == registry.content(digest)[9:100]
+            await pull_blob(node, digest)
+            await pull_blob(node, sound)
+            assert not registry.sent(sound)
 
 
 @pytest.mark.parametrize("fault", ["unreachable", "404", "no answer", "stalled", "web page"])

@@ -79,6 +79,14 @@ async def test_after_any_failure_of_a_mirror_the_registry_decides(
         await read(client)
 
 
+async def test_the_login_page_of_a_mirror_is_no_answer(servers: Servers) -> None:
+    portal = mirror(await servers.serve(respond(200, {"Content-Type": "text/html"}, b"<html>")))
+    client = await servers.client(chain(await servers.serve(), portal))
+    assert (await check(client), await read(client)) == (len(CONTENT), CONTENT)
+    client = await servers.client(chain(await servers.serve(_serve_manifest), portal))
+    assert (await manifest(client, "1")).body == MANIFEST
+
+
 async def test_a_silent_mirror_delays_one_request(servers: Servers) -> None:
     async def hang(_: web.Request) -> web.StreamResponse:
         await asyncio.Event().wait()
