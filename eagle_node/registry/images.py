@@ -82,8 +82,9 @@ _MAX_CONFIG_SIZE = 4 << 20
 _MAX_BLOBS = 256
 """Descriptors that are read from one manifest."""
 _FOREIGN = ("foreign", "nondistributable")
-"""Words in the media types of layers that are not at the registry (OCI image-spec, layer.md). A
-descriptor's ``urls`` only say where else a blob is."""
+"""Words in the media types of layers that are at their ``urls``, and mostly not at the registry
+(OCI image-spec, layer.md). Without ``urls`` the registry is the only source. For other media types
+they only say where else a blob is."""
 _BUILD_CACHE = "application/vnd.buildkit.cacheconfig.v0"
 """The media type of a build cache's config. BuildKit reads only the layers that a build needs."""
 _FILE_SYSTEM_LAYERS = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
@@ -234,7 +235,10 @@ def _distinct(blobs: Iterable[BlobDescriptor | None]) -> list[BlobDescriptor]:
 
 
 def _is_foreign(descriptor: object) -> bool:
-    return any(word in _media_type(descriptor) for word in _FOREIGN)
+    match descriptor:
+        case {"mediaType": str(media_type), "urls": [_, *_]}:
+            return any(word in media_type for word in _FOREIGN)
+    return False
 
 
 def _media_type(descriptor: object) -> str:

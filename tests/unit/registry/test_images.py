@@ -58,11 +58,12 @@ def test_config_and_layers_are_listed_in_order_and_once() -> None:
 
 
 @pytest.mark.parametrize("foreign", [FOREIGN, OCI + "layer.nondistributable.v1.tar+gzip"])
-@pytest.mark.parametrize("urls", [[], ["https://elsewhere.example/f"]])
-def test_layers_of_a_foreign_media_type_are_skipped(foreign: str, urls: list[str]) -> None:
-    """The registry does not have them. URLs say only where else a layer is."""
-    body = manifest(layer(b"f", foreign), layer(b"own", urls=urls))
-    own = names(b"config", b"own")
+def test_layers_of_a_foreign_media_type_are_skipped_if_they_have_urls(foreign: str) -> None:
+    """Without URLs, runtimes ask the registry. For other types, URLs name further sources."""
+    urls = ["https://elsewhere.example/f"]
+    skipped = layer(b"f", foreign, urls=urls)
+    body = manifest(skipped, layer(b"no URLs", foreign, urls=[]), layer(b"own", urls=urls))
+    own = names(b"config", b"no URLs", b"own")
     assert manifest_content(body).blobs == all_image_blobs(body, image="app") == own
 
 
