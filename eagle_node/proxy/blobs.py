@@ -92,15 +92,15 @@ class BlobHandler(Struct, frozen=True):
     ) -> web.StreamResponse:
         """Serve the blob or its ranges. See `ResponseProgress.fetched_from`."""
         note(blob.attributes)
-        with self.pulls.blob(request, blob) as progress:
+        ranges = range_header(request, blob.digest)
+        # containerd 2.1 sends "bytes=0-" with every request.
+        is_whole = ranges is None or ranges.replace(" ", "").lower() == "bytes=0-"
+        with self.pulls.blob(request, blob, is_whole=is_whole) as progress:
             progress.fetched_from = fetched_from
             credentials = self._credentials_for(request, blob)
             if none_match_fails(request, blob.digest):
                 await self.authorizations.check(blob, credentials)
                 return web.Response(status=304, headers=_headers(blob))
-            ranges = range_header(request, blob.digest)
-            # containerd 2.1 sends "bytes=0-" with every request.
-            is_whole = ranges is None or ranges.replace(" ", "").lower() == "bytes=0-"
             self.on_request(blob, credentials, is_whole)
             wish = await self.manager.request(blob, credentials, is_whole=is_whole)
             try:

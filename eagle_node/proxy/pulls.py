@@ -19,7 +19,7 @@ from msgspec import Struct, field
 
 from eagle_node.api.schema import ImagePull, ServedFrom
 from eagle_node.common.check_image import CHECK_AGENT
-from eagle_node.common.errors import Denied, EagleError, Finding, warning
+from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Finding, warning
 from eagle_node.common.metrics import Metrics, Source
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_size
@@ -56,10 +56,12 @@ class Pull(Struct, eq=False):
     """When the last response ended."""
     known: set[str] = set()
     """Tag, manifests and blobs that belong to it."""
+    wrong_blobs: set[str] = set()
+    """The blobs of which the client has got wrong bytes. A range does not repair those."""
     missing: dict[Digest, int] = {}
     """Bytes not yet sent, for each blob of its manifests."""
     errors: dict[str, PullFailure] = {}
-    """The error of each tag or digest. A successful retry removes it."""
+    """The error of each tag or digest. A successful retry removes it, unless the node stops."""
     sent: dict[Source, int] = field(default_factory=lambda: {"cache": 0, "peers": 0, "registry": 0})
     requested: set[Digest] = set()
     """The blobs that the client has asked for."""
@@ -99,6 +101,8 @@ class ResponseProgress(Struct, eq=False):
         """The response has ended with ``error``."""
         remedy = pull_remedy(error, login_remedy="give its client a login for it")
         self.error = PullFailure(str(error), remedy)
+        if isinstance(error, DigestMismatch) and self.size and self.digest is not None:
+            self.pull.wrong_blobs.add(self.digest)
 
     def note_blob(self, digest: Digest) -> None:
         """The response is for this blob."""
@@ -213,8 +217,10 @@ class Pulls:
                 pull.manifests += 1
 
     @contextmanager
-    def blob(self, request: web.BaseRequest, blob: BlobRef) -> Iterator[ResponseProgress]:
-        """Track a blob request for the duration of the block."""
+    def blob(
+        self, request: web.BaseRequest, blob: BlobRef, *, is_whole: bool = True
+    ) -> Iterator[ResponseProgress]:
+        """Track a request for a blob, or for ranges of it, for the duration of the block."""
         client = _client(request)
         if blob.url_path:  # a file by URL belongs to no image, and is not reported
             yield ResponseProgress(self._metrics, Pull("", blob.repository, client))
@@ -226,6 +232,8 @@ class Pulls:
         )
         with self._track(pull, blob.digest, request) as progress:
             progress.note_blob(blob.digest)
+            if is_whole:
+                pull.wrong_blobs.discard(blob.digest)
             yield progress
             if progress.size > 0:
                 pull.blobs += 1
@@ -282,7 +290,7 @@ class Pulls:
             pull.last = monotonic()
             if progress.error:
                 pull.errors[reference] = progress.error
-            elif pull.errors.get(reference) != NODE_STOPPED:  # this error is final
+            elif pull.errors.get(reference) != NODE_STOPPED and reference not in pull.wrong_blobs:
                 pull.errors.pop(reference, None)
             self._request_ended(pull)
 

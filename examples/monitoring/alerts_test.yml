@@ -15,7 +15,7 @@ tests:
           - exp_labels: {severity: critical, instance: a, source: peers}
             exp_annotations:
               summary: a has discarded content with a wrong digest from peers
-              description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the registry is the cause."
+              description: "No cache kept it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the cause is the registry, its mirror or the blob store."
 
   - name: the host with a damaged disk is told from the one that gets its pieces
     interval: 1m

@@ -120,6 +120,22 @@ async def test_a_failed_pull_has_the_remedy_for_its_error_unless_the_client_has_
     assert reported == remedies
 
 
+@pytest.mark.parametrize("is_whole", [False, True], ids=["resumed", "started over"])
+async def test_only_the_whole_blob_repairs_a_pull_that_has_got_wrong_bytes(is_whole: bool) -> None:
+    """containerd resumes a response that was broken off, and then refuses the layer."""
+    ended: list[ImagePull] = []
+    pulls = Pulls(Metrics(), ended.append)
+    with pulls.manifest(REQUEST, IMAGE) as progress:
+        progress.served("registry", len(MANIFEST))
+    with pulls.blob(REQUEST, BLOB) as progress:
+        progress.served("registry", len(LAYER) - 1)
+        progress.fail(DigestMismatch("wrong bytes"))
+    with pulls.blob(REQUEST, BLOB, is_whole=is_whole) as progress:
+        progress.served("registry", len(LAYER) if is_whole else 1)
+    pulls.close()
+    assert [each.error for each in ended] == ["" if is_whole else "wrong bytes"]
+
+
 async def test_a_pull_of_some_layers_ends_when_the_client_is_idle() -> None:
     pulls, reported = new_pulls()
     with pulls.manifest(REQUEST, IMAGE) as progress:

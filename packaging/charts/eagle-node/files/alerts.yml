@@ -24,7 +24,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has discarded content with a wrong digest from {{ $labels.source }}"
-          description: "No client got it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the registry is the cause."
+          description: "No cache kept it. A registry, a blob store or a node sends wrong bytes: its log names the blob. If a seeder reports the registry too, the cause is the registry, its mirror or the blob store."
       - alert: EagleWrongPieces
         expr: >-
           label_replace(increase(eagle_cache_damaged_pieces_total[15m]) > 0, "source", "its own disk", "", "")
