@@ -23,7 +23,7 @@ from msgspec import Struct, field
 from yarl import URL
 
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import Denied, DiskFailure, EagleError, is_outage
+from eagle_node.common.errors import Denied, DiskFailure, EagleError, Unavailable, is_outage
 from eagle_node.common.metrics import Source
 from eagle_node.common.net import raw_url
 from eagle_node.common.text import format_size
@@ -110,9 +110,7 @@ class ResolveHandler(Struct, frozen=True):
                         self._fetched[reply.digest] = reply.source
                     trust = _check_trust(file, trusted, reply, trust_new=trust_new)
                     if trust != "recorded":
-                        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
-                        record = TrustedDigest(digest=reply.digest, size=reply.size, at=now)
-                        await self.store.trust(file.name, record)
+                        await self._record(file, reply)
                     yield _line(digest=reply.digest, size=reply.size, trust=trust)
         except EagleError as error:
             # The client is still authorized before it gets the first byte.
@@ -120,6 +118,16 @@ class ResolveHandler(Struct, frozen=True):
             if not is_failure or trusted is None or trust_new:
                 raise
             yield _line(digest=trusted.digest, size=trusted.size, trust="recorded")
+
+    async def _record(self, file: FileRef, found: FileDigest) -> None:
+        """Raises `Unavailable`. Without the record, a later change would go unnoticed."""
+        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+        record = TrustedDigest(digest=found.digest, size=found.size, at=now)
+        try:
+            await self.store.trust(file.name, record)
+        except Unavailable as error:
+            remedy = f"repair that, or give --digest {found.digest}"
+            raise Unavailable(f"its digest cannot be recorded: {error}; {remedy}") from error
 
 
 def _check_trust(

@@ -373,6 +373,10 @@ async def test_a_changed_file_is_noticed_on_a_full_disk(disk: Path, here: Site[O
         fill(disk)
         with pytest.raises(CommandFailed, match="has changed"):
             await get(node, f"{url}/a.bin", disk.parent / "new")
+        digest = digest_of(server.content)
+        with pytest.raises(CommandFailed, match=f"disk is full.*or give --digest {digest}"):
+            await get(node, f"{url}/a.bin", disk.parent / "new", "--trust-new")
+        await get(node, f"{url}/a.bin", disk.parent / "new", f"--digest={digest}")
 
 
 async def test_a_node_with_a_full_disk_preheats_other_nodes(disk: Path) -> None:
