@@ -96,12 +96,19 @@ async def repair_from_stream(cache: BlobCache, digest: Digest, read: Read) -> No
         file = handle.file
         for start in range(0, file.size, _STEP):
             part = ByteRange(start, min(file.size, start + _STEP))
-            data = memoryview(await read(part.length))
-            for gap in file.missing(part):
-                if (writer := await file.claim(gap)) is not None:  # else a download writes it
-                    with writer:
-                        await file.run(writer.write, data[gap.start - start :][: writer.left])
+            await _write_missing(file, part, memoryview(await read(part.length)))
         await cache.commit(file)
+
+
+async def _write_missing(file: BlobFile, part: ByteRange, data: memoryview) -> None:
+    """It waits while a download has claimed a piece: that one's sources may lack it too."""
+    while gaps := file.missing(part):
+        seen = file.changed.version
+        if (writer := await file.claim(gaps[0])) is None:
+            await file.changed.wait(seen, None)
+            continue
+        with writer:
+            await file.run(writer.write, data[writer.offset - part.start :][: writer.left])
 
 
 async def copy_external(cache: BlobCache, digest: Digest, origin: Origin) -> None:

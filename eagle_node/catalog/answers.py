@@ -139,6 +139,12 @@ class CatalogAnswers(Imports):
         found = self._index.imports_with(blob)
         return found[0].content.blobs[blob.digest] if found else None
 
+    def has_revision(self, query: DocumentQuery) -> bool:
+        """See `Imports.has_revision`."""
+        if not isinstance(query, HubQuery):
+            return False
+        return _import_at(query, self._index.revisions_for(query)) is not None
+
     async def answer(self, query: ManifestQuery | DocumentQuery, ask_origin: AskOrigin) -> Manifest:
         """See `Imports.answer`."""
         if isinstance(query, HubQuery):
@@ -252,10 +258,17 @@ async def _tags(query: DocumentQuery, images: _ByReference, ask_origin: AskOrigi
 # An import has no history: its one commit has changed all files.
 
 
+def _import_at(query: HubQuery, revisions: _ByReference) -> Imported | None:
+    """As in git, a branch or tag has a short name and a whole one (gitrevisions(7))."""
+    asked = query.route.reference.revision
+    names = (asked, f"refs/tags/{asked}", f"refs/heads/{asked}", asked.removeprefix("refs/heads/"))
+    return next((revisions[each] for each in names if each in revisions), None)
+
+
 async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None:
     """None if the revision is not imported, or only the hub can answer."""
     route = query.route
-    if (imported := revisions.get(route.reference.revision)) is None:
+    if (imported := _import_at(query, revisions)) is None:
         return None
     content = imported.content
     parameters = query.path.partition("?")[2]
@@ -412,7 +425,7 @@ class ImportedUpstream(Struct, frozen=True):
             except (Denied, Unavailable) as error:
                 remedy = "start its hosts (eagle-node images --imported), or import it again"
                 text = f"no replica of the imported {name} answers; {remedy}; its origin: {error}"
-                raise Unavailable(text) from error
+                raise Unavailable(text, remedy=remedy) from error
             yield stream
 
     def origin(self, blob: BlobRef, server: str) -> Origin:

@@ -120,6 +120,10 @@ class Replicas:
         self._one_copy = asyncio.Lock()
         self._wanted: dict[Digest, Imported] = {}
         """For each content, the import that states the most replicas."""
+        self._versions: dict[Digest, int] = {}
+        """For each content, that of its latest import."""
+        self._unverified: set[Digest] = set()
+        """The held contents that were imported again, which is how an operator repairs them."""
         self._copies: dict[Digest, asyncio.Task[None]] = {}
         self._due: dict[Digest, float] = {}
         """When each held content is looked after again. One that is missing is due."""
@@ -156,7 +160,7 @@ class Replicas:
     def problems(self) -> Iterator[Finding]:
         """The imports of which this node has failed to get enough replicas."""
         for text in self._shortages.values():
-            yield warning("import", text, "make room on those hosts, or raise their --cache-size")
+            yield warning("import", text, "repair that host, or give its cache more room")
         if self._catalog.problem:
             yield warning("import", self._catalog.problem, "make room on the disk, or repair it")
 
@@ -276,7 +280,8 @@ class Replicas:
         """Start to fetch what is missing or damaged, unless that has just failed."""
         if content not in self._wanted:
             return ReplicaState("failed", "it was removed or replaced meanwhile")
-        if content in self._catalog.held and self._is_whole(content):
+        is_held = content in self._catalog.held and content not in self._unverified
+        if is_held and self._is_whole(content):
             return _HELD
         if (failure := self._failures.get(content)) and monotonic() < failure.retry_at:
             failure.retry_at = min(failure.retry_at, monotonic() + _RETRY_S)
@@ -295,6 +300,7 @@ class Replicas:
         try:
             async with self._one_copy:
                 with self.staging(blobs):
+                    await self._verify_if_due(imported)
                     self._cache.space.check_room(blobs)
                     for blob in self.finder.index.blobs_of(imported):
                         await self._manager.fetch(blob, ANONYMOUS)
@@ -312,6 +318,13 @@ class Replicas:
             self._failures.pop(imported.id, None)
             log.info("import %s: this node is a replica", imported.name)
 
+    async def _verify_if_due(self, imported: Imported) -> None:
+        """Damaged pieces count as missing afterwards, so the copy fetches them."""
+        if imported.id in self._unverified:
+            for digest in filter(self._cache.has_own_copy, imported.content.blobs):
+                await self._cache.verify(digest)
+            self._unverified.discard(imported.id)
+
     def _copy_ended(self, content: Digest) -> None:
         del self._copies[content]
         self.finder.sources.pop(content, None)
@@ -319,9 +332,15 @@ class Replicas:
     def _follow_catalog(self) -> None:
         by_replicas = sorted(self._catalog.imported.values(), key=lambda each: each.replicas)
         self._wanted = {each.id: each for each in by_replicas}
-        for content in self._copies.keys() - self._wanted.keys():
+        by_version = sorted(by_replicas, key=lambda each: each.version)
+        versions = {each.id: each.version for each in by_version}
+        repeated = {key for key, old in self._versions.items() if versions.get(key, 0) > old}
+        self._versions = versions
+        self._unverified = (self._unverified | repeated) & self._catalog.held & versions.keys()
+        unchanged = versions.keys() - repeated
+        for content in self._copies.keys() - unchanged:
             self._copies[content].cancel()
-        for content in self._failures.keys() - self._wanted.keys():
+        for content in self._failures.keys() - unchanged:
             del self._failures[content]
         self._tell_cache()
         self.wake()

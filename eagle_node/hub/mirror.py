@@ -170,18 +170,23 @@ class HubMirror:
         request = _Request(http, hub, target, client, body, proxied_endpoint)
         if route is None and path.startswith(_XET_PATHS):
             return await self._xet.handle(http, str(request.endpoint), path.removeprefix(xet.PATH))
-        if request.is_proxied and hdrs.COOKIE in http.headers and not authorization:
+        has_only_cookie = request.is_proxied and hdrs.COOKIE in http.headers and not authorization
+        if has_only_cookie and not self._is_imported(request, route):
             return await self._forward_with_cookie(request, route)
         try:
             response = await self._read(request, route)
         except EagleError as error:
-            if not _may_hub_answer(error, request, route):
+            is_imported_file = isinstance(route, FileRoute) and self._is_imported(request, route)
+            if is_imported_file or not _may_hub_answer(error, request, route):
                 raise
             log.debug("%s; forwarding the request to the hub", error)
             if isinstance(error, Unverifiable) and route is not None and _leads_to_bytes(route):
                 return await self._forward_download(request, route, error)
             return await self._forward(request, error)
         return await self._forward(request) if response is None else response
+
+    def _is_imported(self, request: _Request, route: ApiRoute | FileRoute | None) -> bool:
+        return route is not None and self._models.is_imported(route.reference, request.client)
 
     async def _read(
         self, request: _Request, route: ApiRoute | FileRoute | None

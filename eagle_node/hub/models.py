@@ -214,6 +214,15 @@ class Models:
         names = (name for name, target in reversed(self._commits.items()) if target == commit)
         return next(names, commit)
 
+    def is_imported(self, reference: HubReference, client: HubClient) -> bool:
+        """Whether an import has this revision. The hub may have other files under its name."""
+        with suppress(Unverifiable):
+            query = self._query(
+                reference.repository, reference.revision_path, client, is_page=False
+            )
+            return self._authorizations.imports.has_revision(query)
+        return False
+
     def has_moved(self, reference: HubReference, commit: HubReference) -> bool:
         """Whether this node has last resolved a branch or tag to another commit. It asks nobody."""
         return self._commits.get(reference, commit) != commit

@@ -148,6 +148,10 @@ class Imports:
         """Whether an import has the blob under this name, so that every client may read it."""
         return self.size_of(blob) is not None
 
+    def has_revision(self, query: DocumentQuery) -> bool:
+        """Whether ``query`` is about an imported revision of a model."""
+        return False
+
     async def answer(
         self, query: ManifestQuery | DocumentQuery, ask_origin: Callable[[], Awaitable[Manifest]]
     ) -> Manifest:

@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 import msgspec
 import pytest
+from yarl import URL
 
 from eagle_node.api.client import ApiClient
 from eagle_node.api.routes import SOCKET_FILE
@@ -77,8 +78,8 @@ async def node(tmp_path: Path, member: tuple[str, ...]) -> AsyncIterator[Node]:
 
 def damage(node: Node, digest: str, offset: int = 0) -> None:
     """Change some bytes of a cached blob."""
-    files = node.directory.rglob(f"*{digest[-40:]}/*")
-    with max(files, key=lambda each: each.stat().st_size).open("r+b") as file:
+    (data,) = node.directory.rglob(f"*{digest[-40:]}/data")
+    with data.open("r+b") as file:
         file.seek(offset)
         file.write(b"damage")
 
@@ -376,13 +377,49 @@ async def test_another_import_repairs_the_only_replica_while_it_is_in_use(
         await pull_blob(node, layer.digest)
 
 
+async def test_another_import_repairs_all_replicas_though_each_waits_for_the_others(
+    tmp_path: Path,
+) -> None:
+    image = random_image(tmp_path / "large", [64 * MIB])
+    layer = image.layers[0].digest
+    async with scripted_site(tmp_path) as here:
+        nodes = await Hosts(here).cluster("a", "b", "c")
+        await imported(nodes[0], image.layout, IMAGE)
+        for node in nodes:
+            damage(node, layer, 60 * MIB)
+        (row,) = await imported(nodes[0], image.layout, IMAGE)
+        assert row["holders"] == ["a", "b", "c"]
+        for node in nodes:
+            url = f"{node.api_url}/v1/blobs/{layer}/verify"
+            assert (await http.request("POST", url, json={})).status == 200
+
+
+async def test_the_hub_does_not_answer_for_an_imported_file_that_no_replica_has(
+    tmp_path: Path, member: tuple[str, ...]
+) -> None:
+    """It has other bytes under that name, and curl checks nothing."""
+    model = write(tmp_path / "model" / "weights", "imported").parent
+    async with running_hub() as hub, eagle_node(tmp_path / "node", *member, *hub.flags) as node:
+        hub.commit("acme/model", {"weights": b"of the hub"})
+        await imported(node, model, "hf://acme/model")
+        for data in node.directory.rglob("cache/*/*/data"):
+            data.unlink()
+        await node.restart()
+        answer = await http.get(f"{node.proxy_url}/hf/acme/model/resolve/main/weights")
+        assert (answer.status, "no replica of the imported" in answer.text) == (502, True)
+
+
 async def test_the_refs_of_an_imported_model_are_sorted_by_kind(tmp_path: Path, node: Node) -> None:
     model = write(tmp_path / "model" / "weights", "w").parent
-    await imported(node, model, "hf://acme/model", "hf://acme/model@refs/pr/1")
+    revisions = ("main", "refs/pr/1", "refs/tags/v1")
+    await imported(node, model, *(f"hf://acme/model@{each}" for each in revisions))
     client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
     refs = "vars(hub.list_repo_refs('acme/model', include_pull_requests=True))"
     found = await client.call(f"{{kind: [e.ref for e in each] for kind, each in {refs}.items()}}")
     assert (found["branches"], found["pull_requests"]) == (["refs/heads/main"], ["refs/pr/1"])
+    for revision in ("v1", "refs%2Ftags%2Fv1", "refs%2Fheads%2Fmain"):
+        url = URL(f"{node.proxy_url}/hf/acme/model/resolve/{revision}/weights", encoded=True)
+        assert (await http.get(url)).body == b"w"
 
 
 async def test_an_import_outlasts_a_rotation_of_the_key(node: Node, image: Image) -> None:
