@@ -117,7 +117,7 @@ class Problems(Struct, frozen=True, kw_only=True):
     def _check_registries(self) -> Iterator[Finding]:
         unusable = {each.registry: each for each in self.upstream.health.unusable()}
         for registry, failure in unusable.items():
-            remedy = (
+            remedy = remedy_for(failure.reason) or (
                 "check this host's route, firewall and proxy (curl -v), or ask the registry's "
                 "owner whether its address is banned or limited"
             )
