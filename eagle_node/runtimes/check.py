@@ -201,7 +201,7 @@ class _RuntimeCheck:
             if self._mirror.has_defaults or not tested:
                 tested += [name for name in hosts if name not in tested]
             del tested[_MAX_REGISTRIES:]
-            findings += [await self._check_pull(registry) for registry in tested]
+            findings += [await self._check_pull(name) for name in self._by_tag(tested)]
             findings += await self._check_upstreams(tested, images)
             if docker.HUB not in (*images, *self._mirror.registries):
                 findings += await self._check_company_proxy()
@@ -321,6 +321,13 @@ class _RuntimeCheck:
         text = "the containerd image store gets no token through the node: it does not trust the CA"
         remedy = f"{self._install} --https-proxy --registry {proxy.registries[0]} --restart"
         return [error(runtime, text, remedy)]
+
+    def _by_tag(self, registries: Sequence[str]) -> Sequence[str]:
+        """Those that the runtime asks the node about tags. `_check_files` warns of the others."""
+        if Runtime.PODMAN not in self._runtime.sharing_files:
+            return registries
+        digest_only = registries_conf.digest_only(self._files, self._mirror.url)
+        return [name for name in registries if name not in digest_only]
 
     async def _check_pull(self, registry: str) -> Finding:
         """Have the runtime pull an image that only the node has, and ask the node about it."""

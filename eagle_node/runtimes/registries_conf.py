@@ -84,6 +84,11 @@ class _RegistryTable(Struct, frozen=True):
         """The location that clients ask the node at ``url`` for."""
         return str(self.substitute(url).get("location", self.location))
 
+    def is_digest_only(self, url: str) -> bool:
+        """Whether clients skip the node at ``url`` when they pull by tag."""
+        is_of_mirror = self.substitute(url).get("pull-from-mirror") == "digest-only"
+        return is_of_mirror or bool(self.document.get("mirror-by-digest-only"))
+
     def sources(self, url: str) -> list[str]:
         """The locations from which clients pull without the node at ``url``."""
         mirrors = (str(each).rstrip("/") for each in self.mirrors)
@@ -134,6 +139,12 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         host = location.partition("/")[0]
         is_insecure = bool(substitute.get("insecure"))
         plan.upstreams.append(_upstream(files, host, mirror.url, is_insecure=is_insecure))
+        if table is not None and table.is_digest_only(mirror.url):
+            plan.notes.append(
+                f"pulls from {name} do not use the node, except by digest: {table.path} allows "
+                "its mirrors only for these; to change that, remove that setting, and run: "
+                f"eagle-node mirror install --runtime {runtime} --registry {name}"
+            )
         if table is not None and not substitute:
             _adopt_mirrors(files, table, mirror.url, plan)
     if ours:
@@ -274,6 +285,11 @@ def locations(files: HostFiles, url: str) -> dict[str, str]:
     Raises `MirrorError` if a file cannot be read or parsed.
     """
     return {prefix: table.served_location(url) for prefix, table in _current_tables(files).items()}
+
+
+def digest_only(files: HostFiles, url: str) -> set[str]:
+    """The prefixes whose tags do not reach the node at ``url``. Raises `MirrorError`."""
+    return {prefix for prefix, table in _current_tables(files).items() if table.is_digest_only(url)}
 
 
 def _current_tables(files: HostFiles) -> dict[str, _RegistryTable]:

@@ -197,6 +197,32 @@ async def test_podman_and_skopeo_use_the_node_and_fall_back(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'location = "{address}"\ninsecure = true\nmirror-by-digest-only = true',
+        'location = "{name}"\nblocked = true\n[[registry.mirror]]\nlocation = "{address}"\n'
+        'insecure = true\npull-from-mirror = "digest-only"',
+    ],
+    ids=["all mirrors", "the mirror of a blocked registry"],
+)
+async def test_a_table_that_allows_mirrors_only_by_digest_is_named_and_no_error(
+    here: Site[Registry], machine: Host, images: list[Image], setting: str
+) -> None:
+    address = here.registry.address
+    node = await here.enter(
+        eagle_node(here.directory / "a", "--registry", f"{address}=http://{address}")
+    )
+    table = f'[[registry]]\nprefix = "{NAME}"\n{setting.format(address=address, name=NAME)}'
+    machine.write("containers/registries.conf", table)
+    flags = ("--runtime", "podman", "--registry", NAME, "--proxy", node.proxy_url)
+    for action in ("install", "check"):
+        output = await machine.mirror(action, *flags)
+        assert f"pulls from {NAME} do not use the node, except by digest" in output
+    await machine.run("podman", "pull", "--quiet", f"{APP}@{images[0].digest}")
+    await assert_mirrored(images[0], node, here.registry)
+
+
 async def test_apptainer_does_not_need_the_node_that_podman_uses(
     here: Site[Registry], machine: Host, images: list[Image]
 ) -> None:
