@@ -13,6 +13,7 @@ from eagle_node.cli.output import Exit, print_json
 from eagle_node.cli.service import give_to_service
 from eagle_node.common.errors import UsageError
 from eagle_node.common.files import lock_file
+from eagle_node.common.net import address_of
 from eagle_node.config.config import Config
 from eagle_node.config.load import load, service_file
 from eagle_node.config.values import HostPattern
@@ -101,8 +102,7 @@ def ca(arguments: argparse.Namespace) -> None:
     else:
         authority = _existing(path)
         if not arguments.manual:
-            hosts = [each for each in _patterns(config) if not each.below]
-            permitted = [str(each) for each in hosts if authority.permits(each.host)]
+            permitted = [str(each) for each in _registries(config) if authority.permits(each.host)]
             written = stores.install(authority.pem, permitted)
             print(*(f"wrote {each}" for each in written), _RESTART_HINT, sep="\n")
         local_ca.mark_trusted(authority, path, local_ca.marked_targets(path))
@@ -146,9 +146,22 @@ def _existing(path: Path) -> LocalCa:
 def _patterns(config: Config) -> Sequence[HostPattern]:
     from eagle_node.proxy.tls_intercept import InterceptPolicy
 
+    return list(dict.fromkeys([*InterceptPolicy(config).patterns, *_marked(config)]))
+
+
+def _marked(config: Config) -> list[HostPattern]:
+    """The registries of ``mirror install --https-proxy``."""
     marked = local_ca.marked_targets(config.data_dir / local_ca.FILE_NAME)
-    added = [HostPattern(each.host, each.port) for each in marked]
-    return list(dict.fromkeys([*InterceptPolicy(config).patterns, *added]))
+    return [HostPattern(each.host, each.port) for each in marked]
+
+
+def _registries(config: Config) -> list[HostPattern]:
+    """The intercepted hosts that runtimes may pull from. Clients of hubs read the system's CAs."""
+    from eagle_node.hub.names import hubs_of
+
+    addresses = [address_of(hub.url) for hub in hubs_of(config).values()]
+    hubs = {HostPattern(each.host, each.port) for each in addresses}.difference(_marked(config))
+    return [each for each in _patterns(config) if not each.below and each not in hubs]
 
 
 def _signs(authority: LocalCa) -> str:

@@ -180,6 +180,8 @@ if $request; then exit 91; else [ $? = 60 ] || exit 92; fi
 $trust
 $request
 [ ! -d /etc/docker ] || ls /etc/docker/certs.d/{name}/eagle-node-local-ca.crt
+EAGLE_NODE_HUB_URL=https://hub.{name} $trust --intercept-host {name} --intercept-host hub.{name}
+[ "$(ls /etc/containers/certs.d | grep {name})" = {name} ]
 $trust --remove
 if $request; then exit 93; else [ $? = 56 ] || exit 94; fi
 [ "$before" = "$(find /etc/docker /etc/containers /usr/local/share/ca-certificates | sort)" ]
@@ -195,7 +197,8 @@ if $request; then exit 95; else [ $? = 60 ] || exit 96; fi
 """
 """In a mount namespace of its own, on copies of the machine's directories, and without what other
 packages do when CAs change (Java's key store); with few CAs, since updating takes a while for each.
-60: curl(1), the certificate is not trusted."""
+60: curl(1), the certificate is not trusted. A hub gets no directory, which would make it a registry
+for ``mirror check``."""
 
 
 async def test_trust_is_given_and_taken_back(proxy: Proxy, tmp_path: Path) -> None:
