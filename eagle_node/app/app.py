@@ -457,6 +457,7 @@ async def start_proxy(
         )
     )
     parts.idle_checks.append(proxy.is_idle)
+    parts.problem_checks.append(proxy.problems)
     parts.on_rebuild.append(proxy.stop_accepting)
 
 

@@ -185,10 +185,7 @@ class Pulls:
 
     def not_shared(self, name: str, why: str, remedy: str) -> None:
         """A client has to download an image or a model from the origin itself."""
-        self.note_not_shared(warning(f"image {name}", f"{name} is not shared: {why}", remedy))
-
-    def note_not_shared(self, problem: Finding) -> None:
-        """As `not_shared`, with any subject."""
+        problem = warning(f"image {name}", f"{name} is not shared: {why}", remedy)
         for listener in self.on_not_shared:
             listener(problem)
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import re
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Protocol, Self, cast
@@ -23,7 +23,7 @@ from eagle_node.common.check_image import (
     is_check_tag,
 )
 from eagle_node.common.dial import DialPolicy, NamedBy
-from eagle_node.common.errors import Denied, EagleError, Unavailable, Unverifiable
+from eagle_node.common.errors import Denied, EagleError, Finding, Unavailable, Unverifiable
 from eagle_node.common.http_server import (
     ACCEPT_BATCH,
     CONNECTION_BYTES,
@@ -167,9 +167,7 @@ class Proxy:
             auto_decompress=False,  # request bodies are forwarded with their Content-Encoding
         )
         proxy_to = registry_client.endpoints.proxy_to
-        self._connect = ConnectHandler(
-            config, self._metrics, self._http, targets, proxy_to, self._pulls.note_not_shared
-        )
+        self._connect = ConnectHandler(config, self._metrics, self._http, targets, proxy_to)
         self._resources = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -190,6 +188,10 @@ class Proxy:
 
     async def __aexit__(self, *_: object) -> None:
         await self._resources.aclose()
+
+    def problems(self) -> Iterable[Finding]:
+        """See `ConnectHandler.problems`."""
+        return self._connect.problems()
 
     def is_idle(self) -> bool:
         """Whether the proxy could stop now without harm to a client."""

@@ -13,7 +13,7 @@ import re
 import socket
 import ssl
 from asyncio.sslproto import SSLProtocol
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 
@@ -24,6 +24,7 @@ from eagle_node.common.accepted import HANDSHAKE_BYTES
 from eagle_node.common.budget import STALLED
 from eagle_node.common.dial import ConnectTimeout, DialPolicy, NamedBy, Resolver, dial
 from eagle_node.common.errors import Denied, EagleError, Finding, Overloaded, warning
+from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import TaskSet
@@ -44,6 +45,7 @@ from eagle_node.registry.endpoints import (
     registries_by_origin,
     to_registry,
 )
+from eagle_node.registry.health import FORGET_S
 from eagle_node.registry.names import BadName, oci_error, parse_registry
 from eagle_node.security.local_ca import FILE_NAME, CannotIntercept, HostCertificates, LocalCaFile
 
@@ -171,8 +173,7 @@ def _registry_hosts(config: Config) -> Sequence[HostPattern]:
 class ConnectHandler:
     """Serves ``CONNECT``. `aclose` ends all tunnels.
 
-    ``make_http`` returns the HTTP protocol for an intercepted connection. ``on_not_shared`` is
-    called for each connection to a listed host that is tunnelled for lack of a usable CA.
+    ``make_http`` returns the HTTP protocol for an intercepted connection.
     """
 
     def __init__(
@@ -182,7 +183,6 @@ class ConnectHandler:
         make_http: Callable[[InterceptedHost], asyncio.Protocol],
         targets: DialPolicy,
         proxy_to: Callable[[URL], OutboundProxy | None],
-        on_not_shared: Callable[[Finding], None],
         hello_s: float = _HELLO_S,
     ) -> None:
         self._policy = InterceptPolicy(config)
@@ -192,18 +192,22 @@ class ConnectHandler:
         self._make_http = make_http
         self._targets = targets
         self._proxy_to = proxy_to
-        self._on_not_shared = on_not_shared
         self._hello_s = hello_s
         self._resolver = Resolver()
         self._tasks = TaskSet()
         self._failed_handshakes: set[Address] = set()
         """The hosts whose last handshake has failed. It has been logged."""
+        self._tunnelled = ExpiringDict[Address, Finding](_MAX_WARNED, FORGET_S)
         self._clients: set[ConnectClient] = set()
 
     @property
     def is_idle(self) -> bool:
         """Whether `aclose` would end only quiet tunnels."""
         return all(client.is_idle for client in self._clients)
+
+    def problems(self) -> Iterable[Finding]:
+        """The listed hosts whose last connection was tunnelled for lack of a usable CA."""
+        return self._tunnelled.values()
 
     async def check(self) -> None:
         """Log the hosts of ``--intercept-host`` that cannot be intercepted now."""
@@ -272,7 +276,7 @@ class ConnectHandler:
         That is reported, unless the client is a node of this cluster, which shares what it gets.
         """
         try:
-            return await self._ca.certificates(target.host, target.port)
+            certificates = await self._ca.certificates(target.host, target.port)
         except CannotIntercept as error:
             if not self._policy.may_tunnel_listed:
                 raise _denied(
@@ -280,9 +284,17 @@ class ConnectHandler:
                     f"none): {error}"
                 ) from error
             if not is_loop:
-                text = f"{target} is tunnelled, so its content is not shared: {error.reason}"
-                self._on_not_shared(warning(f"HTTPS proxy for {target}", text, error.remedy))
+                self._note_tunnelled(target, error)
             return None
+        self._tunnelled.pop(target, None)
+        return certificates
+
+    def _note_tunnelled(self, target: Address, error: CannotIntercept) -> None:
+        text = f"{target} is tunnelled, so its content is not shared: {error.reason}"
+        problem = warning(f"HTTPS proxy for {target}", text, error.remedy)
+        if self._tunnelled.get(target) != problem:
+            log.warning("%s; %s", text, error.remedy)
+        self._tunnelled[target] = problem
 
     async def _intercept(
         self, client: ConnectClient, host: InterceptedHost, context: ssl.SSLContext, first: bytes

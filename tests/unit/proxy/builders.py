@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -72,7 +72,7 @@ class RunningProxy:
     origin: Origin
     metrics: Metrics
     pulled: list[ImagePull]
-    not_shared: list[Finding]
+    problems: Callable[[], Iterable[Finding]]
     client: aiohttp.ClientSession
     ca_file: Path
     stack: AsyncExitStack
@@ -143,8 +143,6 @@ async def proxying(
         metrics = node.metrics
         pulled: list[ImagePull] = []
         pulls = Pulls(metrics, pulled.append, idle_s=3600)
-        not_shared: list[Finding] = []
-        pulls.on_not_shared.append(not_shared.append)
         resolver = ScriptedResolver()
         authorizations = AuthorizationCache(client, config, wait=client.fresh_or_stale)
         store = await enter(ManifestStore(None))
@@ -177,7 +175,16 @@ async def proxying(
         address = bound_address(listener)
         ca_file = directory / "local-ca.pem"
         yield RunningProxy(
-            address, node, resolver, origin, metrics, pulled, not_shared, session, ca_file, stack
+            address,
+            node,
+            resolver,
+            origin,
+            metrics,
+            pulled,
+            proxy.problems,
+            session,
+            ca_file,
+            stack,
         )
 
 

@@ -288,7 +288,7 @@ async def test_what_cannot_be_intercepted_is_tunnelled_and_reported(
             writer.write(first + b"\n")
             assert await reader.read() == first + b"\n"
     assert by_label(proxy.metrics.connects) == {"tunnelled": 2}
-    is_right = [target in each.text and remedy in each.remedy for each in set(proxy.not_shared)]
+    is_right = [target in each.text and remedy in each.remedy for each in proxy.problems()]
     assert is_right == ([True] if remedy else [])
 
 
@@ -301,7 +301,7 @@ async def test_the_tunnel_of_a_node_of_this_cluster_is_not_reported(start: Start
         )
         writer.write(b"a\n")
         assert (await reader.read()).endswith(b"established\r\n\r\na\n")
-    assert not proxy.not_shared
+    assert not proxy.problems()
 
 
 async def test_without_tunnels_a_client_that_speaks_no_tls_is_disconnected(start: Start) -> None:
@@ -318,9 +318,7 @@ async def test_a_client_that_sends_nothing_is_tunnelled_after_a_timeout(tmp_path
     async with listening(greet) as target:
         config = Config(intercept_host=(parse_pattern(target),), data_dir=tmp_path)
         options: Any = {"targets": DialPolicy(), "proxy_to": lambda _: None, "hello_s": 0.05}
-        handler = ConnectHandler(
-            config, Metrics(), lambda _: asyncio.Protocol(), on_not_shared=lambda _: None, **options
-        )
+        handler = ConnectHandler(config, Metrics(), lambda _: asyncio.Protocol(), **options)
         client, transport = await socket_pair()
         handler.begin(transport, head("CONNECT", target))
         reader, writer = await asyncio.open_connection(sock=client)
@@ -343,8 +341,11 @@ async def test_a_ca_is_used_once_it_is_trusted(proxy: RunningProxy) -> None:
     """Until it is installed, clients would fail. They are tunnelled, here to no address."""
     save(ca := new_ca(), proxy.ca_file)
     assert (await proxy.refusal(head("CONNECT", TARGET)))[0] == 504
+    (problem,) = proxy.problems()
+    assert "ca trust" in problem.remedy
     mark_trusted(ca, proxy.ca_file)
     assert (await proxy.request("GET", f"https://{NAME}/v2/", ssl=trusting(ca))).status == 200
+    assert not proxy.problems()
     save(new_ca(), proxy.ca_file)
     assert (await proxy.refusal(head("CONNECT", TARGET)))[0] == 504
 
