@@ -16,8 +16,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from eagle_node.runtimes import toml_blocks
-from eagle_node.runtimes.node_tables import is_own_node, mirror_url, with_mirrors
+from eagle_node.common.net import is_host_local
+from eagle_node.runtimes import containerd, toml_blocks
+from eagle_node.runtimes.node_tables import client_files, is_own_node, mirror_url, with_mirrors
 from eagle_node.runtimes.registries_conf import WELL_KNOWN
 from eagle_node.runtimes.system_files import (
     Backup,
@@ -33,6 +34,8 @@ from eagle_node.runtimes.toml_blocks import Block, Document, quoted, strings, ta
 CONFIG = "/etc/buildkit/buildkitd.toml"
 _INSTANCES = ("/root/.docker/buildx/instances/*", "/home/*/.docker/buildx/instances/*")
 """A JSON file for each builder of a user."""
+_KEYS = ("registry", "mirrors", "http", "insecure", "ca", "keypair", "tlsconfigdir")
+"""The keys that this module reads."""
 
 
 def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) -> InstallPlan:
@@ -41,7 +44,9 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     earlier = sorted(name for url in urls for name in mirrored(files, url, runtime))
     names = list(dict.fromkeys([*mirror.names(WELL_KNOWN), *earlier]))
     content = toml_blocks.original(files, CONFIG)
-    tables = table(toml_blocks.parse(content, CONFIG), "registry")
+    document = toml_blocks.parse(content, CONFIG)
+    _refuse_capitals(document)
+    tables = table(document, "registry")
     scheme, _, address = mirror.url.partition("://")
     new_tables = []
     for name in names:
@@ -62,7 +67,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     return InstallPlan(
         changes=[toml_blocks.change(files, CONFIG, runtime, content)],
         notes=notes,
-        upstreams=[_upstream(name, tables, mirror.url) for name in names if name in tables],
+        upstreams=[_upstream(files, name, tables, mirror.url) for name in names if name in tables],
     )
 
 
@@ -101,31 +106,55 @@ def remake(builder: str) -> str:
     )
 
 
-def _upstream(name: str, tables: Document, node: str) -> RuntimeRegistry:
+def _upstream(files: HostFiles, name: str, tables: Document, node: str) -> RuntimeRegistry:
     """How buildkitd reaches a registry."""
     mirrors = []
-    for location in strings(table(tables, name).get("mirrors")):
-        host = location.rpartition("://")[2].partition("/")[0]
+    for text in strings(table(tables, name).get("mirrors")):
+        location = text.rpartition("://")[2]
+        host = location.partition("/")[0]
         if not is_own_node(f"http://{host}", node):
             settings = table(tables, host)
-            url = mirror_url(location.rpartition("://")[2], is_plain=bool(settings.get("http")))
-            mirrors.append(replace(_server(host, settings), url=url))
-    return with_mirrors(_server(name, table(tables, name)), mirrors)
+            url = mirror_url(location, is_plain=_is_plain(host, settings))
+            mirrors.append(replace(_server(files, host, settings), url=url))
+    return with_mirrors(_server(files, name, table(tables, name)), mirrors)
 
 
-def _server(host: str, settings: Document) -> RuntimeRegistry:
-    pairs = settings.get("keypair")
-    pair = pairs[0] if isinstance(pairs, list) and pairs and isinstance(pairs[0], dict) else None
-    is_plain = bool(settings.get("http"))
+def _is_plain(host: str, settings: Document) -> bool:
+    return bool(settings.get("http", is_host_local(host)))
+
+
+def _server(files: HostFiles, host: str, settings: Document) -> RuntimeRegistry:
+    ca_files = strings(settings.get("ca"))
+    pairs = [[str(each.get("cert")), str(each.get("key"))] for each in _key_pairs(settings)]
+    for directory in strings(settings.get("tlsconfigdir")):
+        text = containerd.hosts_toml_from_certificates(files, directory)
+        found = toml_blocks.parse(text, directory)
+        ca_files += strings(found.get("ca"))
+        pairs += client_files(found)
+    is_plain = _is_plain(host, settings)
     is_unverified = settings.get("insecure") and not is_plain
     return RuntimeRegistry(
         name=host,
         source=CONFIG,
-        url=f"http://{host}" if is_plain else "",
-        ca_files=strings(settings.get("ca")),
-        client=(str(pair.get("cert")), str(pair.get("key"))) if pair else (),
+        url=mirror_url(host, is_plain=is_plain) if is_plain or is_host_local(host) else "",
+        ca_files=ca_files,
+        client=tuple(pairs[0]) if pairs else (),
         unsupported=["does not verify the certificate"] if is_unverified else [],
     )
+
+
+def _key_pairs(settings: Document) -> list[Document]:
+    pairs = settings.get("keypair")
+    return [each for each in pairs if isinstance(each, dict)] if isinstance(pairs, list) else []
+
+
+def _refuse_capitals(document: Document) -> None:
+    """buildkitd ignores the case of keys, so such a key would override the one that is added."""
+    tables = table(document, "registry")
+    keys = [*document, *(key for name in tables for key in table(tables, name))]
+    for key in keys:
+        if key != key.lower() and key.lower() in _KEYS:
+            raise MirrorError(f"{CONFIG}: the key {key} has capitals; write it as {key.lower()}")
 
 
 def _require_toml(content: bytes) -> None:

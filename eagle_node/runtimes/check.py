@@ -397,7 +397,7 @@ class _RuntimeCheck:
                     path,
                     self._plan.upstreams,
                     is_proxied=self._is_proxied(name),
-                    withholds_login=is_podman or name in with_login,
+                    withholds_login=is_podman or runtime is Runtime.BUILDKIT or name in with_login,
                 )
             )
         return await asyncio.gather(*checks)
@@ -534,6 +534,7 @@ async def check_upstream(
     headers = {"Accept": ", ".join(MANIFESTS), "User-Agent": CHECK_AGENT}
     path = f"{url}/v2/{repository}/manifests/{tag}?ns={registry}"
     message = ""
+    code = ""
     try:
         # Registries count a GET as a pull, so send one only to read an error message.
         status, _ = await clients.request("HEAD", path, headers=headers)
@@ -541,6 +542,7 @@ async def check_upstream(
             status, body = await clients.request("GET", path, headers=headers)
             errors = json.loads(body).get("errors") or [{}]
             message = str(errors[0].get("message") or f"status {status}")
+            code = str(errors[0].get("code"))
     except (NotRunning, ValueError, AttributeError) as failure:
         status = 0
         message = error_text(failure)
@@ -548,9 +550,13 @@ async def check_upstream(
         return ok(runtime, f"the node gets {registry}/{image} from the registry")
     if status == 401 and withholds_login:
         text = f"images of {registry} that need a login bypass the node"
-        remedy = f"give the node a login (docker-config in {CONFIG}), or use it as HTTPS proxy"
+        remedy = f"give the node a login (docker-config in {CONFIG})"
+        if runtime is not Runtime.BUILDKIT:
+            remedy += ", or use it as HTTPS proxy"
         return warning(runtime, f"{text}: {runtime} does not send its own to a mirror", remedy)
-    if status not in (0, 403, 429) and status < 500:
+    # Some registries answer 400 for a name that they lack. Without an error code it is no registry.
+    has_failed = status in (0, 403, 429) or status >= 500 or (status, code) == (400, "UNSUPPORTED")
+    if not has_failed:
         login = "; the registry requires a login" if status == 401 else ""
         return ok(runtime, f"the node reaches {registry}{login}")
     settings = next((settings_of(each) for each in upstreams if each.name == registry), [])
@@ -565,6 +571,11 @@ def _remedy(registry: str, status: int, message: str, settings: Sequence[str]) -
     """The remedy for a failed request. Without the runtime's ``settings`` they are guessed."""
     if status == 429:
         return f"wait, or give the node an account at the registry (docker-config in {CONFIG})"
+    if status == 400:
+        return (
+            "check the registry's URL (eagle-node config show); if it has http:// and the registry "
+            "speaks TLS, give the runtime its CA instead, and run: eagle-node mirror install"
+        )
     is_plain = "does not speak TLS" in message
     needs_ca = "certificate" in message
     if not settings and (is_plain or needs_ca or status == 403):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import os
 from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import pytest
@@ -14,9 +17,9 @@ from tests.support.go_program import BUILDKIT, NERDCTL
 from tests.support.images import Image, files_image, push
 from tests.support.node import EAGLE_NODE, Node, eagle_node
 from tests.support.origin import NAME
-from tests.support.process import CommandFailed, running
+from tests.support.process import CommandFailed, Process, running
 from tests.support.pulls import REPOSITORY, blob_url, pull_image, refusal, traffic
-from tests.support.registry import Registry, docker_registry, free_port
+from tests.support.registry import Credentials, Registry, docker_registry, free_port
 
 APP = f"{NAME}/{REPOSITORY}"
 
@@ -100,41 +103,70 @@ async def test_an_excluded_repository_is_left_to_the_runtime(
         assert f"leaves {NAME}/other/app to the runtime" in await refusal(url, status=404)
 
 
-@pytest.mark.slow
-async def test_buildkitd_uses_the_node_and_falls_back(
-    tmp_path: Path, machine: Host, registry: Registry, images: list[Image]
-) -> None:
-    """It needs ``python -m tests.support.go_program``."""
+def _buildkitd(machine: Host) -> AbstractAsyncContextManager[Process]:
+    """It needs ``python -m tests.support.go_program``. The host has its programs at once."""
     socket = machine.short / "buildkitd.sock"
     directories = [str(each.path.parent) for each in BUILDKIT.values()]
     machine.env["PATH"] = os.pathsep.join([*directories, os.environ["PATH"]])
     machine.env["BUILDKIT_HOST"] = f"unix://{socket}"
-    name = registry.url.partition("://")[2]
-    machine.write("buildkit/buildkitd.toml", f'[registry."{name}"]\n  http = true\n')
-    before = machine.tree()
-    daemon = [str(BUILDKIT["buildkitd"].path), f"--addr=unix://{socket}", f"--root={tmp_path}/root"]
-    daemon += ["--oci-worker-snapshotter=native", "--containerd-worker=false"]
+    daemon = [str(BUILDKIT["buildkitd"].path), f"--addr=unix://{socket}"]
+    daemon += [f"--root={machine.directory}/buildkit", "--oci-worker-snapshotter=native"]
+    daemon += ["--containerd-worker=false"]
 
     async def is_ready() -> bool:
         return socket.exists()
 
-    async def build(tag: int) -> None:
-        context = write(tmp_path / f"{tag}/Dockerfile", f"FROM {name}/{REPOSITORY}:{tag}\n").parent
-        sources = (f"--local=context={context}", f"--local=dockerfile={context}")
-        output = f"--output=type=tar,dest={context}.tar"
-        await machine.run("buildctl", "build", "--frontend=dockerfile.v0", *sources, output)
+    log = machine.directory / "buildkitd.log"
+    return running(daemon, etc=machine.etc, log=log, env=machine.env, ready=is_ready)
 
+
+async def _build_from(machine: Host, base: str) -> None:
+    context = write(machine.directory / "context/Dockerfile", f"FROM {base}\n").parent
+    sources = (f"--local=context={context}", f"--local=dockerfile={context}")
+    output = f"--output=type=tar,dest={context}.tar"
+    await machine.run("buildctl", "build", "--frontend=dockerfile.v0", *sources, output)
+
+
+@pytest.mark.slow
+async def test_check_warns_that_buildkitd_sends_the_node_no_login(
+    tmp_path: Path, machine: Host, images: list[Image]
+) -> None:
+    login = Credentials(user="ann", password="secret")
+    async with (
+        docker_registry(tmp_path / "private", auth=login) as registry,
+        eagle_node(tmp_path / "node") as node,
+    ):
+        base = await push(images[0], registry, REPOSITORY)
+        entry = {"auth": base64.b64encode(login.login.encode()).decode()}
+        logins = json.dumps({"auths": {registry.address: entry}})
+        write(Path(machine.env["HOME"], ".docker/config.json"), logins)
+        flags = (f"--registry={registry.address}", f"--proxy={node.proxy_url}")
+        await machine.mirror("install", "--runtime=buildkit", *flags)
+        async with _buildkitd(machine):
+            output = await machine.mirror("check", "--runtime=buildkit", *flags)
+            await _build_from(machine, base)
+        assert f"images of {registry.address} that need a login bypass the node" in output
+        assert await _served(node) == 0
+
+
+@pytest.mark.slow
+async def test_buildkitd_uses_the_node_and_falls_back(
+    tmp_path: Path, machine: Host, registry: Registry, images: list[Image]
+) -> None:
+    buildkitd = _buildkitd(machine)
+    name = registry.url.partition("://")[2]
+    machine.write("buildkit/buildkitd.toml", f'[registry."{name}"]\n  http = true\n')
+    before = machine.tree()
     async with eagle_node(tmp_path / "node") as node:
         flags = ("--runtime=buildkit", f"--registry={name}", f"--proxy={node.proxy_url}")
         assert "it does not pull through the node" in await machine.failing("check", *flags)
         assert "systemctl restart buildkit" in await machine.mirror("install", *flags)
-        log = tmp_path / "buildkitd.log"
-        async with running(daemon, etc=machine.etc, log=log, env=machine.env, ready=is_ready):
+        async with buildkitd:
             assert "pulled through the node (buildctl)" in await machine.mirror("check", *flags)
-            await build(0)
+            await _build_from(machine, f"{name}/{REPOSITORY}:0")
             assert await _served(node) >= images[0].size
             await node.kill()
-            await build(1)
+            await _build_from(machine, f"{name}/{REPOSITORY}:1")
     assert await registry.blob_requests() == _once(images[0]) | _once(images[1])
     await machine.mirror("uninstall", "--runtime=buildkit")
     assert machine.tree() == before

@@ -65,6 +65,37 @@ def test_an_inline_table_is_refused_with_the_way_out(theirs: str) -> None:
         plan_for(Runtime.BUILDKIT, {CONFIG: theirs})
 
 
+@pytest.mark.parametrize("theirs", ['[registry."docker.io"]\nMirrors = []', '[Registry."a.test"]'])
+def test_a_key_with_capitals_is_refused_with_the_way_out(theirs: str) -> None:
+    with pytest.raises(MirrorError, match=r"has capitals; write it as (mirrors|registry)"):
+        plan_for(Runtime.BUILDKIT, {CONFIG: theirs})
+
+
+@pytest.mark.parametrize(
+    ("host", "settings", "scheme"),
+    [
+        ("localhost:5000", "", "http"),
+        ("127.0.0.1:5000", "http = false", "https"),
+        ("cache.example", "", "https"),
+        ("cache.example", "http = true", "http"),
+    ],
+)
+def test_only_a_mirror_on_loopback_has_plain_http_by_default(
+    host: str, settings: str, scheme: str
+) -> None:
+    theirs = f'[registry."docker.io"]\nmirrors = ["{host}"]\n[registry."{host}"]\n{settings}'
+    (hub,) = plan_for(Runtime.BUILDKIT, {CONFIG: theirs}).upstreams
+    assert [each.url for each in hub.mirrors] == [f"{scheme}://{host}"]
+
+
+def test_the_node_gets_the_certificates_of_a_tls_directory() -> None:
+    theirs = '[registry."ghcr.io"]\nca = ["/ca.pem"]\ntlsconfigdir = ["/tls"]'
+    certificates = dict.fromkeys(("/ca.pem", "/tls/b.crt", "/tls/c.cert", "/tls/c.key"), "")
+    (found,) = plan_for(Runtime.BUILDKIT, {CONFIG: theirs, **certificates}).upstreams
+    assert found.ca_files == ["/ca.pem", "/tls/b.crt"]
+    assert found.client == ("/tls/c.cert", "/tls/c.key")
+
+
 def test_a_builder_in_a_container_counts_as_buildkit_and_gets_its_commands(tmp_path: Path) -> None:
     for name, driver in (("ci", "docker-container"), ("far", "remote")):
         instance = json.dumps({"Name": name, "Driver": driver})

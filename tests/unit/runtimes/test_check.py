@@ -52,13 +52,26 @@ async def test_the_missing_setting_is_named(tmp_path: Path) -> None:
     assert 'url = "http://r.example", ca-file = "/tls/ca.pem"; then' in reported.remedy
 
 
-@pytest.mark.parametrize(("status", "remedy"), [(429, "docker-config"), (500, "curl -v")])
-async def test_a_failing_registry_is_not_blamed_on_a_setting(
+@pytest.mark.parametrize(
+    ("status", "remedy"), [(429, "docker-config"), (500, "curl -v"), (400, "speaks TLS")]
+)
+async def test_the_status_of_a_failing_registry_decides_the_remedy(
     tmp_path: Path, status: int, remedy: str
 ) -> None:
     async with proxying(tmp_path, respond(status)) as proxy:
         found = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, "team/app:v1", [])
     assert remedy in found.remedy
+
+
+async def test_a_registry_that_refuses_the_name_with_its_own_error_is_reached(
+    tmp_path: Path,
+) -> None:
+    async def refuse(_: web.Request) -> web.Response:
+        return web.json_response({"errors": [{"code": "NAME_INVALID"}]}, status=400)
+
+    async with proxying(tmp_path, refuse) as proxy:
+        found = await check.check_upstream(Runtime.CONTAINERD, proxy.url, NAME, "team/app:v1", [])
+    assert found.level is Level.OK
 
 
 @pytest.mark.parametrize(("withholds_login", "level"), [(False, Level.OK), (True, Level.WARNING)])
