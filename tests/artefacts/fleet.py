@@ -7,7 +7,7 @@ import re
 import shlex
 import shutil
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ import yaml
 from aiohttp import web
 
 from tests.artefacts.first_cluster import REGISTRY, Site, check_one_copy, host_state, site
+from tests.artefacts.machine import Machine
 from tests.artefacts.system import Dist
 from tests.artefacts.systemd import status, until_members
 from tests.support import ROOT, http, write
@@ -25,7 +26,7 @@ from tests.support.waiting import until_value
 
 EXAMPLE = ROOT / "examples" / "ansible"
 PORT = 8080
-SSH = "#!/bin/sh\nwhile [ $# -gt 2 ]; do shift; done\ncase $1 in\n{cases}esac\n"
+SSH = "#!/bin/sh\nwhile [ $# -gt 2 ]; do shift; done\ncase $1 in\n{cases}*) exit 255 ;;\nesac\n"
 """Stands in for ssh, whose last arguments are the host and the command."""
 
 
@@ -46,9 +47,27 @@ async def ansible(dist: Dist, directory: Path) -> None:
         before = [await host_state(host) for host in hosts]
         assert await play() == [0, 0, 0]
         assert [await host_state(host) for host in hosts] == before
+        await _check_faults(play, hosts)
         _tamper(repository / "apt" / "InRelease")
         await hosts[0].run("sh", "-c", "rm -rf /var/lib/apt/lists/*")
         assert "BADSIG" in await hosts[0].refuses("apt-get", "update")
+
+
+async def _check_faults(
+    play: Callable[..., Awaitable[list[int]]], hosts: Sequence[Machine]
+) -> None:
+    """A dry run, a misspelt option, and a first host that is stopped or down."""
+    assert await play("--check") == [0, 0, 0]
+    settings = hosts[-1].root / "etc/eagle-node/conf.d/50-ansible.toml"
+    before = settings.read_text()
+    with pytest.raises(CommandFailed, match="did you mean upload-limit"):
+        await play(f"--extra-vars={json.dumps({'eagle_node_host_settings': 'uplaod-limit = 1'})}")
+    assert settings.read_text() == before
+    await hosts[0].run("systemctl", "stop", "eagle-node")
+    assert await play() == [1, 0, 0]
+    await hosts[-1].run("eagle-node", "leave", "--yes")
+    await play(is_first_down=True)
+    await until_members(hosts)
 
 
 async def dnf(dist: Dist, directory: Path) -> None:
@@ -112,14 +131,19 @@ async def _served(here: Site, repository: Path) -> AsyncIterator[str]:
         yield url
 
 
-async def _play(here: Site, url: str, key: Path) -> list[int]:
+async def _play(
+    here: Site, url: str, key: Path, *flags: str, is_first_down: bool = False
+) -> list[int]:
     """Run the example with its inventory. Returns the number of changed tasks of each host."""
     directory = here.directory / "ansible"
     shutil.copytree(EXAMPLE, directory, dirs_exist_ok=True)
     shutil.copy(key, directory)
     group = yaml.safe_load((EXAMPLE / "inventory.yml").read_text())["eagle_node"]
     assert group["vars"]["eagle_node_registries"] == [REGISTRY]
-    machines = zip(group["hosts"], here.hosts, strict=True)
+    machines = list(zip(group["hosts"], here.hosts, strict=True))
+    if is_first_down:
+        del machines[0]
+        flags += (f"--limit={','.join(name for name, _ in machines)}",)
     cases = "".join(f'{name}) exec {shlex.join(x.enter)} sh -c "$2" ;;\n' for name, x in machines)
     write(directory / "ssh", SSH.format(cases=cases)).chmod(0o755)
     variables = {
@@ -132,9 +156,9 @@ async def _play(here: Site, url: str, key: Path) -> list[int]:
     }
     command = ["env", "-i", "PATH=/usr/bin:/bin", "LC_ALL=C.UTF-8", f"HOME={directory}"]
     command += ["ansible-playbook", f"--inventory={directory}/inventory.yml"]
-    command += [f"--extra-vars={json.dumps(variables)}", f"{directory}/site.yml"]
+    command += [f"--extra-vars={json.dumps(variables)}", *flags, f"{directory}/site.yml"]
     output = (await run(command, timeout=1200)).stdout
     assert "eagle1-" not in output, "the output has a token"
     changed = re.findall(r": ok=\d+ +changed=(\d+)", output)
-    assert len(changed) == len(here.hosts), output
+    assert len(changed) == len(machines), output
     return list(map(int, changed))

@@ -17,5 +17,6 @@ eagle_node_cluster_settings: null
 # TOML for one host. It overrides the cluster's settings.
 eagle_node_host_settings: ""
 
-# The first of these that is a member invites the others. If none is, the first starts a cluster.
+# The first of these that answers and is a member invites the others. If all answer and none is,
+# the first starts a cluster.
 eagle_node_first_hosts: "{{ groups['eagle_node'][:3] }}"

@@ -1,6 +1,14 @@
-- name: Ask the first hosts whether they are members
-  ansible.builtin.command: eagle-node token --ttl 1s
+- name: Find out which of the first hosts can be reached
+  ansible.builtin.ping:
   loop: "{{ eagle_node_first_hosts }}"
+  delegate_to: "{{ item }}"
+  run_once: true
+  register: eagle_node_pinged
+  ignore_unreachable: true
+
+- name: Ask those whether they are members
+  ansible.builtin.command: eagle-node token --ttl 1s
+  loop: "{{ eagle_node_pinged.results | selectattr('ping', 'defined') | map(attribute='item') | list }}"
   delegate_to: "{{ item }}"
   run_once: true
   register: eagle_node_asked
@@ -21,6 +29,14 @@
   vars:
     members: "{{ eagle_node_asked.results | selectattr('rc', 'eq', 0) | map(attribute='item') | list }}"
 
+- name: Start no second cluster
+  ansible.builtin.assert:
+    that: eagle_node_has_cluster or eagle_node_asked.results | length == eagle_node_first_hosts | length
+    fail_msg: >-
+      One of eagle_node_first_hosts cannot be reached, and it may be the only member among them.
+      Start it, or name other hosts in that variable.
+    quiet: true
+
 - name: Prepare the invitation
   delegate_to: "{{ eagle_node_inviter }}"
   run_once: true
@@ -29,6 +45,11 @@
       ansible.builtin.shell: eagle-node init --json >/dev/null
       when: not eagle_node_has_cluster
       changed_when: true
+
+    - name: Start the inviting node, if it is stopped
+      ansible.builtin.systemd:
+        name: eagle-node
+        state: started
 
     - name: Set the cluster's settings
       ansible.builtin.command:
