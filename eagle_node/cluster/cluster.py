@@ -546,13 +546,19 @@ class Cluster:
             if self._vip is not None:
                 stack.push_async_callback(self._vip.release)
                 tasks = await stack.enter_async_context(TaskSet())
-                tasks.spawn(self._vip.follow(leases), name="virtual IP", essential=True)
+                following = self._vip.follow(leases, self._may_hold_vip)
+                tasks.spawn(following, name="virtual IP", essential=True)
             await leases.wait_for(lambda s: s.is_available or s.last_error, _LEADER_TIMEOUT_S)
             await leases.wait_for(_has_all_roles, _GRANTS_S)
             self._is_moving = False
             self._is_ready = True
             self._update_roles()
             await asyncio.Event().wait()
+
+    def _may_hold_vip(self) -> bool:
+        """False while the former cluster rejects this node. That cluster has a holder too."""
+        membership = self._membership
+        return not (membership.is_alone and self._saved.is_rejected(membership.join_failures))
 
     def _build_lease_store(self) -> LeaseStore:
         config = self._config

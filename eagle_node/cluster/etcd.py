@@ -260,7 +260,7 @@ class EtcdLeases(LeaseStore):
     def why_unavailable(self) -> Finding:
         """A warning with the last failure of a call to etcd."""
         text = f"roles cannot move: {self._failure or 'etcd was not asked yet'}"
-        remedy = "start etcd, or correct --lease-store"
+        remedy = "start etcd, or correct --lease-store: its hosts, etcds:// for TLS, and its login"
         if _NO_SPACE in self._failure:
             remedy = (
                 "run etcdctl compact REVISION, etcdctl defrag --cluster and etcdctl alarm disarm; "

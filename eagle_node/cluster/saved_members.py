@@ -97,6 +97,13 @@ class SavedMembers:
         remedy = f"{why.remedy}; if it is the only host now, delete {self._path} and restart it"
         return [warning("cluster", text, remedy)]
 
+    def is_rejected(self, failures: Mapping[Address, JoinFailure]) -> bool:
+        """Whether several members from the file reject this node, as after a missed rotation.
+
+        One alone proves nothing: it may be the one that has missed it.
+        """
+        return sum(failures[each].is_foreign for each in self._unheard & failures.keys()) > 1
+
     async def load(self, own_host: str) -> None:
         """Read the file, and keep the addresses that a node at ``own_host`` may dial."""
         try:

@@ -197,11 +197,11 @@ class VirtualIp:
         text = f"cannot add the virtual IP: {self._error}"
         return [warning("virtual IP", text, "correct that; the node keeps trying")]
 
-    async def follow(self, store: LeaseStore) -> None:
-        """Hold the address while this node holds its lease. It runs until cancelled."""
+    async def follow(self, store: LeaseStore, may_hold: Callable[[], bool] = lambda: True) -> None:
+        """Hold the address while this node holds its lease and ``may_hold()``, until cancelled."""
         while True:
             pause_s = _RENEW_S
-            if (lease := store.held().get(VIP)) is not None:
+            if (lease := store.held().get(VIP)) is not None and may_hold():
                 try:
                     await self.acquire(lease)
                 except _LeaseEnds as error:
@@ -384,7 +384,8 @@ class VirtualIp:
         except Unavailable as error:
             raise StartError(
                 f"--vip {self._vip}: this process may not change addresses; run it as root or with "
-                "CAP_NET_ADMIN and CAP_NET_RAW, or leave --vip out on this node"
+                "CAP_NET_ADMIN and CAP_NET_RAW (for the service: examples/systemd/vip.conf), or "
+                "leave --vip out on this node"
             ) from error
         arp.check_privilege(self._vip)
 

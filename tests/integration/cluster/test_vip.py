@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support import write
 from tests.support.fleet import fleet, until_converged
 from tests.support.netns import Host, network
-from tests.support.node import DEFAULT_PORT, UNMEASURED, eagle_node
+from tests.support.node import DEFAULT_PORT, UNMEASURED, cluster_key, eagle_node
+from tests.support.site import site
 from tests.support.waiting import until, until_value
 
 VIP = "10.77.0.100"
@@ -64,6 +67,31 @@ async def test_a_holder_that_cannot_add_the_address_says_so(tmp_path: Path) -> N
             assert await has(net["a"], VIP)
 
 
+async def test_a_node_that_has_missed_a_rotation_leaves_the_address_to_its_former_cluster(
+    tmp_path: Path,
+) -> None:
+    """Here the others have no ``--vip``, so the address is free, as during their failover."""
+    async with site(tmp_path, "--role=auto", DEFAULT_PORT, UNMEASURED, hosts=[*"abc"]) as here:
+        join = f"--join={here.net['a'].address}"
+        key = cluster_key(tmp_path / "new.key")
+        others = await asyncio.gather(*(here.node(name, join, *key) for name in "ab"))
+        saved = {
+            "join": [others[0].seeder_address],
+            "members": [each.seeder_address for each in others],
+        }
+        write(tmp_path / "c/data/members.json", json.dumps(saved))
+        stale = await here.node("c", join, *FLAGS, *cluster_key(tmp_path / "old.key"))
+        await stale.until_status(_has_lease)
+        await asyncio.sleep(2)  # the probes before it would take the address need 0.3 s
+        assert "took virtual IP" not in stale.log()
+        await others[1].kill()
+        await until(lambda: has(here.net["c"], VIP), timeout=60)
+
+
+def _has_lease(status: dict[str, Any]) -> bool:
+    return any(each["name"] == "vip" and each["holder"] for each in status["cluster"]["leases"])
+
+
 async def test_no_node_names_a_holder_that_cannot_add_the_address(tmp_path: Path) -> None:
     def holder(status: dict[str, Any]) -> object:
         return status["cluster"]["vip"]["holder"]
@@ -95,16 +123,12 @@ async def test_a_lone_node_is_the_holder_only_while_it_has_a_carrier(
 ) -> None:
     """It has the lease all the time. The carrier is that of the link below its interface."""
     flags = (f"--vip={SECOND_VIP}@top", DEFAULT_PORT, UNMEASURED)
-
-    def is_leased(status: dict[str, Any]) -> bool:
-        return any(each["name"] == "vip" and each["holder"] for each in status["cluster"]["leases"])
-
     async with network(["a"]) as net:
         host = net["a"]
         await host.ip("link add eth1 up type veth peer name port", *device, "link set top up")
         await until_value(lambda: host.ip("link show top"), lambda link: "NO-CARRIER" in link)
         async with eagle_node(tmp_path, *flags, on=host) as node:
-            status = await node.until_status(is_leased)
+            status = await node.until_status(_has_lease)
             assert status["cluster"]["vip"]["holder"] is None
             assert not await has(host, SECOND_VIP)
             await host.ip("link set port up")
