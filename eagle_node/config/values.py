@@ -646,7 +646,7 @@ _NOT_ENCODED = r"%(00|(?![0-9a-fA-F]{2}))|@.*@|//[^/]*password=[^/]*@"
 def _parse_tracker_store(text: str) -> str:
     """Errors omit the text: it may hold a password."""
     if not re.match(r"postgres(ql)?://\S+\Z", text) or not text.isprintable():
-        raise ValueError("this is not a database; write postgresql://USER:PASSWORD@HOST:5432/NAME")
+        raise ValueError("this is not a database; write postgresql://HOST:5432/NAME, with a login")
     if not re.fullmatch(_DATABASE_URL, text) or re.search(_NOT_ENCODED, text):
         raise ValueError(
             "this URL is malformed; check its host and port, and percent-encode the password and "

@@ -137,8 +137,8 @@ class PostgresEngine:
                 if thread in self._connections:
                     self._connections.pop(thread).raw.close()
                 if existing is None:
-                    hint = f"; {_NO_POOLER}" if "startup parameter" in str(error) else ""
-                    raise Unavailable(f"PostgreSQL: {first_line(str(error))}{hint}") from error
+                    text = f"PostgreSQL: {first_line(str(error))}"
+                    raise Unavailable(text + _hint(error)) from error
 
     def _connect(self, thread: int) -> _PostgresConnection:
         """A connection for this thread, to a database that has the tables."""
@@ -170,6 +170,15 @@ class PostgresEngine:
                 socket.socket(fileno=os.dup(connection.raw.fileno())) as duplicate,
             ):
                 duplicate.shutdown(socket.SHUT_RDWR)
+
+
+def _hint(error: Exception) -> str:
+    """The way out of a failure, as the end of its sentence; empty if none is known."""
+    from psycopg.errors import DuplicateTable, UndefinedTable
+
+    if isinstance(error, DuplicateTable | UndefinedTable):
+        return f"; a table was dropped; trackers make all anew after DROP SCHEMA {_TABLES} CASCADE"
+    return f"; {_NO_POOLER}" if "startup parameter" in str(error) else ""
 
 
 class _PostgresConnection:

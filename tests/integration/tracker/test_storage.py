@@ -32,7 +32,8 @@ from eagle_node.tracker.storage import MAX_QUEUED, HolderStorage
 from eagle_node.tracker.tables import Engine, SqliteEngine
 from tests.support.faults import Fault, link
 from tests.support.node import eagle_node, problems
-from tests.support.postgres import Postgres, pgbouncer, postgres
+from tests.support.postgres import PROGRAMS, Postgres, pgbouncer, postgres
+from tests.support.process import run
 from tests.support.registry import free_port
 from tests.unit.tracker.builders import BLOB, NOTHING, blob, holds, node, node_id, number_of
 
@@ -184,6 +185,18 @@ async def test_database_errors_give_the_cause_but_no_password(server: Postgres) 
             with pytest.raises(Unavailable, match=message) as caught:
                 await table.load_nodes()
             assert "wr0ng" not in str(caught.value)
+
+
+@pytest.mark.parametrize("name", ["holding", "node"])
+async def test_a_dropped_table_is_an_error_whose_remedy_works(url: str, name: str) -> None:
+    async with PostgresEngine(url) as engine:
+        await engine.write(lambda each: each.execute(f"DROP TABLE {name}"))
+    async with PostgresEngine(url) as engine:
+        with pytest.raises(Unavailable, match="DROP SCHEMA") as caught:
+            await engine.read(lambda each: list(each.execute(f"SELECT * FROM {name}")))
+        remedy = str(caught.value).partition(" after ")[2]
+        await run([str(PROGRAMS / "psql"), url, "--command", remedy])
+        assert await engine.read(lambda each: list(each.execute(f"SELECT * FROM {name}"))) == []
 
 
 async def test_missing_privileges_are_reported_each_time(server: Postgres, url: str) -> None:

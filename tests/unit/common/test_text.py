@@ -44,6 +44,7 @@ SECRET = "marked-s3cret"
         "Authorization: Basic {}",
         "{{'Authorization': 'Bearer {}'}}",
         "http://host/x?sig=%2B{}%3D",
+        "postgresql://host/x?sslpassword={}",
         "hf://user:{}@org/name",
         "hf://hf_{}@org/name",
     ],
