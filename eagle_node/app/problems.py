@@ -107,10 +107,10 @@ class Problems(Struct, frozen=True, kw_only=True):
         yield from self.configuration()
         if self.key_file is not None and self.key_file.error:
             remedy = "restore the file from another host before this node restarts"
-            yield warning("cluster key", self.key_file.error, remedy)
+            yield warning("key file", self.key_file.error, remedy)
         if self.key_file is not None and self.key_file.is_of_other_cluster:
             text = f"{JOINED_OTHER}, but its node is still in the former one"
-            yield warning("cluster key", text, "restart the node")
+            yield warning("key file", text, "restart the node")
         if no_key := self.trust.finding():
             yield no_key
 

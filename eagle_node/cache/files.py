@@ -362,12 +362,18 @@ def recover(root: Path) -> list[StoredBlob]:
     """The blobs below ``root``, the most recently used last. Other directories are removed."""
     found: list[tuple[int, StoredBlob]] = []
     removed = 0
+    closed = []
     for directory, digest in _directories(root):
         try:
             found.append(_inspect(directory, digest))
+        except PermissionError:
+            closed.append(directory)
         except (OSError, ValueError):
             shutil.rmtree(directory, ignore_errors=True)
             removed += 1
+    if closed:
+        text = "%d blobs belong to another user, such as %s; give them to this node's (chown -R)"
+        log.warning(text, len(closed), closed[0])
     if removed:
         log.warning("removed %d blobs of another format, or without data, from %s", removed, root)
     return [blob for _, blob in sorted(found, key=lambda each: each[0])]

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from eagle_node.app.identity import LATE_LISTENERS, ON_PEER_PORT, check_late_address
 from eagle_node.cli.node_api import RunningNode
-from eagle_node.cli.service import has_service, is_closed_to_service
+from eagle_node.cli.service import is_closed_to_service
 from eagle_node.cluster.virtual_ip import find_interface
 from eagle_node.common.errors import EagleError, Finding, StartError, error, ok, warning
 from eagle_node.common.local_sockets import tcp_listeners
@@ -346,7 +346,7 @@ def _check_cluster_key(path: Path) -> Iterator[Finding]:
         remedy = f"correct that; if there is no such file, {GET_A_KEY}"
         yield error("cluster key", str(failure), remedy)
         return
-    if is_closed_to_service(path) and has_service():
+    if is_closed_to_service(path):
         yield error(
             "cluster key", f"the service cannot read {path}", f"chown {SERVICE_USER} {path}"
         )

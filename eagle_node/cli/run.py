@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.output import Exit
+from eagle_node.cli.service import refuse_root_in
 from eagle_node.cli.systemd import ProxyPorts, ServiceManager
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import escaped, without_secrets
@@ -68,6 +69,7 @@ def run(arguments: argparse.Namespace) -> Exit:
         return ports.applied_to(loaded)
 
     config = read()
+    refuse_root_in(config.data_dir)
     _configure_logging(config)
     for option in deprecated_in(config):
         log.warning("%s is deprecated, and the next release may refuse it: remove it", option.name)

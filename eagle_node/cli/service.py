@@ -9,7 +9,7 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from eagle_node.common.errors import EagleError
+from eagle_node.common.errors import EagleError, StartError
 from eagle_node.common.files import is_directory
 from eagle_node.config.load import SERVICE_FILE
 from eagle_node.security.cluster_key import SERVICE_USER
@@ -23,6 +23,27 @@ def has_service() -> bool:
     if not is_directory(Path("/run/systemd/system")):
         return False
     return _systemctl("show", "--value", "--property=LoadState").stdout.strip() == "loaded"
+
+
+def has_service_with_own_user() -> bool:
+    """As `has_service`, unless a drop-in runs it as another user than `SERVICE_USER`."""
+    if not has_service():
+        return False
+    return _systemctl("show", "--value", "--property=User").stdout.strip() == SERVICE_USER
+
+
+def refuse_root_in(data_dir: Path) -> None:
+    """Raise `StartError` for root in the service's data directory.
+
+    That node would lack the service's configuration, and leave files that the service cannot use.
+    """
+    with suppress(OSError, KeyError):
+        is_of_service = os.geteuid() == 0 and data_dir.owner() == SERVICE_USER
+        if is_of_service and has_service_with_own_user():
+            raise StartError(
+                f"data directory {data_dir} is that of the service; start the service (systemctl "
+                "start eagle-node), or choose another with --data-dir"
+            )
 
 
 def require_restart() -> None:
@@ -74,13 +95,14 @@ def give_to_service(path: Path) -> None:
 
 
 def is_closed_to_service(path: Path) -> bool:
-    """Whether the service may not read a private file in its directory. Raises `OSError`."""
+    """Whether the service may not read a file in its configuration directory. Raises `OSError`."""
     user = _user_of(path)
     if user is None:
         return False
     found = path.stat()
     is_in_group = found.st_gid in os.getgrouplist(user.pw_name, user.pw_gid)
-    return found.st_uid != user.pw_uid and not (is_in_group and found.st_mode & stat.S_IRGRP)
+    is_open = found.st_mode & (stat.S_IRGRP if is_in_group else stat.S_IROTH)
+    return found.st_uid != user.pw_uid and not is_open and has_service_with_own_user()
 
 
 def _user_of(path: Path) -> pwd.struct_passwd | None:

@@ -53,6 +53,7 @@ from eagle_node.config.shared import (
     write_settings,
 )
 from eagle_node.config.values import PATH, did_you_mean
+from eagle_node.security.cluster_key import SERVICE_USER, load_key_file
 from eagle_node.security.trust import GET_A_KEY
 
 INIT_FILE = "10-init.toml"
@@ -303,6 +304,8 @@ def _check(files: ConfigFiles) -> None:
     loaded = files.load()
     check_usable(loaded)
     _require_files(_needed_files(loaded))
+    if loaded.cluster_key_file is not None and os.access(loaded.cluster_key_file, os.R_OK):
+        load_key_file(loaded.cluster_key_file)
     _check_vip(loaded)
     sources = [layer.source for layer in files.layers() if layer.values]
     print(f"the configuration is valid: {', '.join(sources) or 'nothing is set'}")
@@ -330,10 +333,13 @@ def _require_files(paths: set[Path]) -> None:
     for path in sorted(paths):
         try:
             path.stat()
+            is_closed = service.is_closed_to_service(path)
         except FileNotFoundError:
             raise UsageError(f"the configuration names {path}, which does not exist") from None
         except OSError:  # it is closed to this user
             continue
+        if is_closed:
+            raise UsageError(f"the service cannot read {path}; run: chown {SERVICE_USER} {path}")
 
 
 # set and unset
@@ -423,7 +429,7 @@ def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     has_changed = asyncio.run(change_shared(loaded, change))
     _print_result(files, changes, CLUSTER, has_changed=has_changed)
     if has_changed:
-        print("each node applies this by itself; hosts that join later get it too")
+        print("each member applies this by itself; hosts that join later get it too")
 
 
 async def change_shared(loaded: Config, change: Callable[[SharedSettings], SharedSettings]) -> bool:

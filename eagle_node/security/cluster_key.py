@@ -161,7 +161,10 @@ def parse_keys(text: str, *, source: str) -> KeyRing:
         if line and not line.startswith("#")
     ]
     if not keys:
-        raise UsageError(f"{source} holds no key; make one with: openssl rand -base64 {KEY_BYTES}")
+        raise UsageError(
+            f"{source} holds no key; copy it from another host, or make one for a new cluster "
+            f"with: openssl rand -base64 {KEY_BYTES}"
+        )
     primary, *others = dict.fromkeys(keys)
     return KeyRing(primary=primary, others=tuple(others))
 

@@ -76,6 +76,7 @@ async def lifecycle(dist: Dist, directory: Path) -> None:
                 await _check_sandbox(host)
                 await _check_virtual_ip(host)
                 await _check_config_error(host)
+                await _check_run_as_root(host)
                 await _check_own_key_file(host)
                 await _check_interrupted_init(host)
                 await _check_single_executable(host, dist.file(NAME))
@@ -327,8 +328,18 @@ async def _check_own_key_file(host: Machine) -> None:
     assert f"key {key_id} is still in use" in refusal, refusal
     await host.run("chown", "root:root", path)
     assert f"chown {NAME} {path}" in await host.run("sh", "-c", "eagle-node doctor || true")
+    assert f"chown {NAME} {path}" in await host.refuses("eagle-node", "config", "check")
     await host.run("rm", path)
     (host.root / CONFIG).write_text(old)
+
+
+async def _check_run_as_root(host: Machine) -> None:
+    """It would serve without the service's key, and leave files that the service cannot use."""
+    await host.run("systemctl", "stop", NAME)
+    advice = await host.run("sh", "-c", "eagle-node doctor || true")
+    assert f"start it: systemctl start {NAME}" in advice, advice
+    assert "is that of the service" in await host.refuses("timeout", "20", "eagle-node", "run")
+    await _restarts(host)
 
 
 async def _check_interrupted_init(host: Machine) -> None:

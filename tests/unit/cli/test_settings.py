@@ -146,6 +146,14 @@ def test_a_blob_store_is_checked_but_not_created(cli: Cli, tmp_path: Path) -> No
     assert not (tmp_path / "blobs").exists()
 
 
+def test_check_refuses_a_key_file_that_a_start_would_refuse(cli: Cli, file: Path) -> None:
+    cli("keys generate cluster.key")
+    write(file, f"cluster-key-file = '{Path('cluster.key').absolute()}'\n{OWN}")
+    assert "is valid" in cli("config check")
+    Path("cluster.key").write_text("")
+    assert "holds no key; copy it from another host" in cli.error("config check")
+
+
 def test_check_names_the_line(cli: Cli, file: Path) -> None:
     assert "is valid" in cli("config check")
     write(file, f"{OWN}models-listen = '172.17.0.1'\n")

@@ -94,7 +94,7 @@ def test_any_text_is_a_ring_or_a_usage_error(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("", r"file holds no key; make one with: openssl rand -base64 32"),
+        ("", r"file holds no key; copy it from another host, or .*: openssl rand -base64 32"),
         ("# only a comment\n", r"holds no key"),
         ("hunter2", r"file, line 1: neither base64 nor hex"),
         (f"{HEX}\npassword!\n", r"file, line 2: neither base64 nor hex"),
