@@ -55,10 +55,10 @@ def labels(members: Iterable[schema.MemberStatus]) -> Mapping[str, str]:
 def non_members(
     summary: schema.ClusterSummary, members: Iterable[schema.MemberStatus]
 ) -> list[schema.MemberStatus]:
-    """The nodes that only the tracker lists, as with static roles. It tells only their ids."""
+    """The nodes that only the tracker lists, as with static roles."""
     known = {member.id for member in members}
     return [
-        schema.MemberStatus(id=each.id, address="", state="alive", roles=(), zone="")
+        schema.MemberStatus(id=each.id, address=each.address, state="alive", roles=(), zone="")
         for each in summary.nodes
         if each.id not in known
     ]

@@ -349,6 +349,7 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     age_s: Annotated[float, about("Age of this summary in seconds.")] = 0.0
     peer_download_bytes: Annotated[int, about("Received from other nodes, in all.")] = 0
     peer_upload_bytes: Annotated[int, about("Sent to other nodes, in all.")] = 0
+    address: Annotated[str, about("`host:port` of its peer port; empty: not known.")] = ""
 
 
 class ClusterSummary(Struct, frozen=True, kw_only=True):

@@ -135,7 +135,9 @@ async def run_node(
                         parts.work["reload"] = reloader.follow
                     await _work(parts, clones.until_replaced, reloader.until_rebuild)
                     is_rebuilt = True
-                    may_replace_id &= not clones.has_replaced
+                    if clones.has_replaced:
+                        may_replace_id = False
+                        reloader.note_new_id()
                     reload_error = reloader.error
                     refusal = reloader.refusal
                     loaded = reloader.loaded
@@ -215,6 +217,8 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.tracker.trackers = own.trackers()
         parts.work["cluster"] = own.cluster.run
         parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
+    else:
+        parts.problem_checks.append(parts.tracker.problems)
     shared = None
     if own.cluster is not None and parts.key_file is not None:
         shared = SettingsSync(config, own.node_id, own.cluster, parts.key_file, reloader.follow)

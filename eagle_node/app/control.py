@@ -38,6 +38,7 @@ from eagle_node.common.errors import (
     UsageError,
 )
 from eagle_node.common.metrics import total
+from eagle_node.common.net import Address
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.text import format_exact_size, format_size
 from eagle_node.common.values import Digest, parse_digest
@@ -114,6 +115,7 @@ class NodeControl:
         parts.work["activity"] = self._rates.run
         self._summaries = Summaries(
             node_id=own.node_id,
+            address=lambda: parts.own.address,
             tracker=parts.tracker if parts.identity else None,
             cache=cache,
             totals=parts.saved.totals,
@@ -449,6 +451,7 @@ class Summaries(Struct, frozen=True, kw_only=True):
     """Traffic, cache and health of all nodes, which they send in their announces."""
 
     node_id: str
+    address: Callable[[], Address]
     tracker: TrackerClient | None
     """None without a cluster key: then nodes send no summaries."""
     cache: BlobCache
@@ -466,6 +469,7 @@ class Summaries(Struct, frozen=True, kw_only=True):
         errors = sum(each.level == "error" for each in problems)
         return schema.NodeSummary(
             id=self.node_id,
+            address=str(self.address()),
             served_from=totals.served_from,
             registry_bytes=totals.registry_bytes,
             peer_download_bytes=totals.peer_download_bytes,

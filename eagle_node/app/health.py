@@ -16,8 +16,9 @@ from msgspec import Struct
 
 from eagle_node.cluster.fitness import FitnessHistory, Impairment
 from eagle_node.common import clock, ticks
+from eagle_node.common.dial import DnsError, Resolver
 from eagle_node.common.errors import Finding, warning
-from eagle_node.common.net import Address, is_loopback, is_of_this_host
+from eagle_node.common.net import Address, is_loopback, is_of_this_host, parse_ip
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.download.own_node import OwnNode
 from eagle_node.peer.health import PeerHealth
@@ -73,6 +74,10 @@ class _Fault(enum.Enum):
         "eagle-node status on the host that is alone says which; after a missed rotation, run "
         "there: eagle-node join --force ADDRESS TOKEN",
     )
+    DNS = (
+        "the name of {} cannot be looked up",
+        "correct --seeder, or repair this host's DNS (/etc/resolv.conf)",
+    )
     DOWN = (
         "no TCP connection can be made to {}",
         "start the node there, open its peer port for TCP, or correct --seeder here or --advertise "
@@ -107,7 +112,7 @@ class _Path(Struct):
         """Whether calls would only wait. A node that refuses them may be back at any moment."""
         if self.confirmed is _Fault.DOWN:
             return self.check.outcome is Outcome.NO_CONNECTION
-        return self.confirmed in (_Fault.MTU, _Fault.TCP)
+        return self.confirmed in (_Fault.MTU, _Fault.TCP, _Fault.DNS)
 
 
 class NetworkMonitor:
@@ -116,6 +121,7 @@ class NetworkMonitor:
     def __init__(self, own: OwnNode, health: PeerHealth) -> None:
         self._own = own
         self._health = health
+        self._resolver = Resolver()
         self._known: dict[Address, _Path] = {}
 
     async def run(self) -> None:
@@ -199,9 +205,15 @@ class NetworkMonitor:
             self._publish()
 
     async def _check(self, node: Address, path: _Path) -> None:
-        check = await check_path(node, self._own.ports["peer"])
         before = path.confirmed
-        fault = await self._fault_of(node, check, before)
+        fault: _Fault | None
+        try:
+            check = await self._check_addresses(node)
+        except DnsError:
+            check = PathCheck(Outcome.NO_CONNECTION)
+            fault = _Fault.DNS
+        else:
+            fault = await self._fault_of(node, check, before)
         path.is_checking = False
         path.check = check
         path.checked_at = monotonic()
@@ -216,6 +228,18 @@ class NetworkMonitor:
         elif before is not None and fault is None and check.outcome is Outcome.WORKS:
             log.info("the path to %s works again", node)
         self._publish()
+
+    async def _check_addresses(self, node: Address) -> PathCheck:
+        """Check the first address of ``node`` that takes a connection. Raises `DnsError`."""
+        check = PathCheck(Outcome.NO_CONNECTION)
+        hosts = [node.host]
+        if parse_ip(node.host) is None:
+            hosts = [where[0] for _, where in await self._resolver.addresses(node.host)]
+        for host in hosts:
+            check = await check_path(Address(host, node.port), self._own.ports["peer"])
+            if check.outcome not in (Outcome.REFUSED, Outcome.NO_CONNECTION):
+                break
+        return check
 
     async def _fault_of(
         self, node: Address, check: PathCheck, confirmed: _Fault | None

@@ -8,8 +8,9 @@ import logging
 import secrets
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +33,7 @@ from eagle_node.common.errors import Denied, EagleError, Finding, StartError, Us
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.local_sockets import listen_unix
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
+from eagle_node.common.net import Address, bound_address, listen_tcp, new_session, parse_ip
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.common.wire import FIRST
@@ -158,7 +159,7 @@ class Parts:
     async def _build_node(self) -> None:
         """This node's id, keys, ports and cache; and its cluster, which it has not joined yet."""
         config = self.config
-        host = advertised_host(config, await self._join_hosts())
+        host = await self._first_host()
         identifier = node_id(config.data_dir, host)
         name = f"{config.name} ({identifier[:8]})"
         roles = ", ".join(sorted(config.roles))
@@ -352,14 +353,17 @@ class Parts:
             self.key_removal.subscribe(forget)
         await self.key_removal.start()
 
-    async def _join_hosts(self) -> Set[str]:
-        """The IP addresses behind the names of ``--join``, if they choose this node's address."""
+    async def _first_host(self) -> str:
+        """The address to advertise at the start. A silent DNS server delays that only briefly."""
         config = self.config
-        if config.advertise or not config.in_cluster:
-            return frozenset()
+        names = [each for each in config.seeder if parse_ip(each.host) is None]
+        if config.advertise or not (config.in_cluster or names):
+            return advertised_host(config)
         from eagle_node.cluster.discovery import resolve_names
 
-        return await resolve_names(config.join, config.dns_server)
+        hosts = await resolve_names([*config.join, *config.seeder], config.dns_server)
+        numeric = tuple(each for each in config.seeder if each not in names)
+        return advertised_host(replace(config, seeder=numeric), hosts)
 
     def _open_identity(self, key_file: ClusterKeyFile) -> NodeIdentity:
         identity = NodeIdentity(key_file.keys)

@@ -174,6 +174,10 @@ class Reloader:
                     return
                 await asyncio.sleep(_POLL_S)
 
+    def note_new_id(self) -> None:
+        """The node was a clone. The removal of its former id does not concern it."""
+        self._is_removed = False
+
     def applied(self) -> Config:
         """The configuration of the start, with the changes of reloads and of the API.
 

@@ -8,6 +8,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -35,12 +36,13 @@ from eagle_node.cli.node_api import (
     running_node,
 )
 from eagle_node.cli.output import Exit, report
-from eagle_node.common.dial import DialPolicy, NamedBy
+from eagle_node.cli.service import has_service
+from eagle_node.common.dial import DialPolicy, DnsError, NamedBy, Resolver
 from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, error, ok, warning
 from eagle_node.common.files import read_findings
 from eagle_node.common.local_sockets import tcp_listeners
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, address_of, error_text, is_host_local, is_of_this_host
+from eagle_node.common.net import Address, address_of, error_text, is_host_local, is_local
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.text import format_size
 from eagle_node.config.config import PUBLIC_HUB, Config
@@ -62,7 +64,6 @@ from eagle_node.runtimes.system_files import (
 
 _TIMEOUT_S = 10.0
 _NO_CONNECTION = (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError, TimeoutError)
-_START = "start it: eagle-node run, or systemctl start eagle-node"
 _MAX_SKEW_S = 60.0
 """Tokens and certificates are commonly allowed a minute; the Date header counts whole seconds."""
 
@@ -129,7 +130,7 @@ def _is_of_another_user(config: Config) -> bool:
 async def _check_as_other_user(config: Config, *, runtimes: bool) -> list[Finding]:
     """The checks that need none of the node's files and no runtime's socket."""
     address = own_address(config, "api")
-    findings = [warning("node", f"no node listens on {address}", _START)]
+    findings = [warning("node", f"no node listens on {address}", _how_to_start())]
     if tcp_listeners(address):
         findings = await _ask_node(config)
     closed = [each.name for each in config.registry if not _can_read_files(each)]
@@ -291,9 +292,7 @@ def check_hub_endpoint(config: Config, environment: Mapping[str, str]) -> list[F
         return [warning("models", "HF_ENDPOINT is not set: models come past the node", remedy)]
     try:
         url = URL(endpoint.rstrip("/"))
-        is_here = (
-            url.host == own.host or is_host_local(url.host or "") or is_of_this_host(url.host or "")
-        )
+        is_here = url.host == own.host or is_host_local(url.host or "") or is_local(url.host or "")
         is_node = is_here and url.scheme == own.scheme and url.port in [x.port for x in addresses]
     except ValueError:
         return [error("models", f"HF_ENDPOINT={endpoint[:200]!r} is not a URL", remedy)]
@@ -325,12 +324,24 @@ def _is_public_hub_intercepted(config: Config, environment: Mapping[str, str]) -
 
 
 async def check_nodes(config: Config) -> list[Finding]:
-    """Whether static seeders and trackers accept connections."""
+    """Whether static seeders and trackers accept connections, and each seeder is one host."""
     trackers = [address_of(URL(url)) for url in config.tracker]
     return await asyncio.gather(
-        *(_connects("seeder", address) for address in config.seeder),
+        *map(_check_seeder, config.seeder),
         *(_connects("tracker", address) for address in trackers),
     )
+
+
+async def _check_seeder(seeder: Address) -> Finding:
+    found = await _connects("seeder", seeder)
+    if found.level is not Level.OK:
+        return found
+    with suppress(DnsError):
+        families = Counter(family for family, _ in set(await Resolver().addresses(seeder.host)))
+        if max(families.values()) > 1 and not is_host_local(seeder.host):
+            text = f"{seeder.host} has several addresses; each seeder there may fetch each layer"
+            return warning("seeder", text, "give --seeder one entry for each seeder")
+    return found
 
 
 async def _connects(what: str, address: Address) -> Finding:
@@ -348,8 +359,12 @@ async def _connects(what: str, address: Address) -> Finding:
 async def check_status(config: Config, running: RunningNode | None) -> list[Finding]:
     """The running node's readiness, problems and members."""
     if running is None:
-        return [warning("node", f"no node runs on {config.data_dir}", _START)]
+        return [warning("node", f"no node runs on {config.data_dir}", _how_to_start())]
     return await _ask_node(config)
+
+
+def _how_to_start() -> str:
+    return f"start it: {'systemctl start eagle-node' if has_service() else 'eagle-node run'}"
 
 
 async def _ask_node(config: Config) -> list[Finding]:

@@ -266,7 +266,7 @@ class _Rotation:
             named = [each for each in nodes if text in _names(each)]
             if not named:
                 remedy = (
-                    "eagle-node status lists names and addresses. A host that is down and no "
+                    "eagle-node status --cluster lists the hosts. A host that is down and no "
                     "longer listed keeps a valid key until: eagle-node keys rotate"
                 )
                 raise UsageError(f"the cluster has no host {text!r}; {remedy}")

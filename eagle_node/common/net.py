@@ -321,7 +321,12 @@ def route_source(target: Address) -> str:
 
 
 def is_of_this_host(ip: str) -> bool:
-    """Whether an interface has the address ``ip`` now: a socket can then be bound to it."""
+    """Whether an interface has the address ``ip`` now: a socket can then be bound to it.
+
+    False for a host name, because its look-up would block. `is_local` takes names.
+    """
+    if parse_ip(ip) is None:
+        return False
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:

@@ -6,7 +6,7 @@ import asyncio
 import io
 import logging
 import random
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Self
@@ -18,7 +18,7 @@ from yarl import URL
 
 from eagle_node.common import clock
 from eagle_node.common.dial import is_peer
-from eagle_node.common.errors import Malformed, Unavailable
+from eagle_node.common.errors import Finding, Malformed, Unavailable, warning
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.net import (
     Address,
@@ -87,6 +87,8 @@ class _TrackerStatus(Struct):
     retry_at: float = 0.0
     """Until then it gets no announcements, and is asked last for plans."""
     reply: AnnounceReply = AnnounceReply(resend_all=False)
+    error: str = ""
+    """Why it has not taken the latest announcement."""
 
 
 class _LongPoll(Struct, frozen=True):
@@ -164,6 +166,16 @@ class TrackerClient:
     def trackers(self, urls: Sequence[str]) -> None:
         self._trackers = urls
         self._move_long_polls()
+
+    def problems(self) -> Iterator[Finding]:
+        """A warning while no tracker takes announcements. It is for a node without gossip."""
+        errors = [self._status(url).error for url in sorted(self._urls())]
+        if not errors or not all(errors):
+            return
+        remedy = "start a node with that role there, open its peer port, or correct --tracker"
+        if self._trust.knows_callers and "certificate is not trusted" in errors[0]:
+            remedy = "that node has another cluster key; give this host the cluster's current one"
+        yield warning("tracker", f"no tracker takes announcements: {errors[0]}", remedy)
 
     def order(self, key: str) -> list[str]:
         """Trackers in the order to ask about ``key``: all nodes ask the same one first."""
@@ -385,7 +397,9 @@ class TrackerClient:
             reply = await self._call(url, "/v1/announce", AnnounceReply, body)
         except Unavailable as error:
             status.reply = replace(status.reply, resend_all=False)
-            return str(error)
+            status.error = str(error)
+            return status.error
+        status.error = ""
         resend_all = reply.resend_all and not announcement.replaces_all
         targets = _dialable(reply.probe_targets, node)
         status.reply = replace(reply, resend_all=resend_all, probe_targets=targets)

@@ -9,6 +9,16 @@ from pathlib import Path
 from tests.support.process import Process, running
 
 READY = "started, version"
+_WITH_DNS = """
+echo 'hosts: files dns' >"$0.nsswitch"
+mount --bind "$0.nsswitch" /etc/nsswitch.conf
+mount --bind "$0" /etc/resolv.conf && exec "$@"
+"""
+
+
+def with_resolv_conf(path: Path) -> tuple[str, ...]:
+    """The start of a command line whose program has ``path`` as its ``/etc/resolv.conf``."""
+    return "unshare", "--mount", "--propagation", "private", "sh", "-c", _WITH_DNS, str(path)
 
 
 @asynccontextmanager

@@ -15,7 +15,7 @@ from tests.support import KIB, MIB, ROOT, http, write
 from tests.support.clients import CLIENTS, Route, containerd, dockerd, skopeo
 from tests.support.clients.registries_conf import write_policy, write_registries_conf
 from tests.support.clients.route import OFFLINE, short_directory
-from tests.support.dns import dns_server
+from tests.support.dns import dns_server, with_resolv_conf
 from tests.support.faults import Fault, link
 from tests.support.images import (
     CONFIG_TYPE,
@@ -256,13 +256,6 @@ async def test_containerd_goes_on_at_the_registry_where_the_node_broke_off(tmp_p
         assert rest.sent == size - rest.first
 
 
-WITH_DNS = """
-echo 'hosts: files dns' >"$0.nsswitch"
-mount --bind "$0.nsswitch" /etc/nsswitch.conf
-mount --bind "$0" /etc/resolv.conf && exec "$@"
-"""
-
-
 @pytest.mark.slow
 async def test_errors_name_a_frozen_dns_server(tmp_path: Path) -> None:
     """By mirror, proxy and doctor. A second server is asked after 5 s, which is in time."""
@@ -282,7 +275,7 @@ async def test_errors_name_a_frozen_dns_server(tmp_path: Path) -> None:
             for at in (here.net["dns"], here.net["other"])
         ]
         conf = write(tmp_path / "resolv.conf", f"nameserver {dns}\n")
-        enter = ("unshare", "--mount", "--propagation", "private", "sh", "-c", WITH_DNS, str(conf))
+        enter = with_resolv_conf(conf)
         flag = f"--registry=registry.lan=http://registry.lan:{port}"
         node = await here.node("host", flag, program=(*enter, *EAGLE_NODE))
         manifest = f"{node.proxy_url}/v2/team/app/manifests/latest?ns=registry.lan"

@@ -3,20 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from eagle_node.api.client import ApiClient, non_members
 from eagle_node.security.cluster_key import load_key_file, new_key, replace_key_file
-from tests.support import KIB
+from tests.support import KIB, write
+from tests.support.dns import dns_server, with_resolv_conf
 from tests.support.fleet import fleet, until_converged
 from tests.support.images import random_image
-from tests.support.netns import Host
-from tests.support.node import DEFAULT_PORT, UNMEASURED, Node, cluster_key, problems
+from tests.support.netns import Host, network
+from tests.support.node import (
+    DEFAULT_PORT,
+    EAGLE_NODE,
+    UNMEASURED,
+    Node,
+    cluster_key,
+    eagle_node,
+    problems,
+)
 from tests.support.process import run
 from tests.support.pulls import pull_blob, traffic
-from tests.support.site import site
+from tests.support.site import scripted_site, site
+from tests.support.waiting import until_value
 
 LARGE = "-m length --length 1451:65535"
 
@@ -132,3 +144,60 @@ async def test_an_address_that_others_cannot_reach_is_named_with_the_right_one(
         node = await here.node("c", join, "--advertise=10.99.0.1")
         problem = await until_problem(node, "other nodes get no answer there")
         assert f"--advertise {here.net['c'].address}" in problem["remedy"]
+
+
+async def test_a_host_with_static_roles_says_that_its_tracker_has_another_key(
+    tmp_path: Path,
+) -> None:
+    """As after a rotation that it has missed. With the right key, the others list its address."""
+    async with scripted_site(tmp_path, UNMEASURED, "--announce-interval=1") as here:
+        server = await here.node("server", *cluster_key(tmp_path / "new.key"))
+        host = await here.node("host", *server.pins, *cluster_key(tmp_path / "old.key"))
+        problem = await until_problem(host, "no tracker takes announcements")
+        assert "another cluster key" in problem["remedy"]
+        replace_key_file(tmp_path / "old.key", load_key_file(tmp_path / "new.key"))
+        await host.until_status(lambda status: not problems(status))
+        async with ApiClient(server.api_url) as api:
+            summary = await until_value(api.cluster, lambda found: len(found.nodes) == 2)
+        assert non_members(summary, [])[1].address == f"{host.host}:{host.port('peer')}"
+
+
+@pytest.mark.slow
+async def test_a_silent_dns_server_does_not_stop_a_node_whose_seeders_have_names(
+    tmp_path: Path,
+) -> None:
+    """Each look-up takes 30 s. The node starts, names the fault, and answers all the time."""
+    async with network(["dns", "host"]) as net:
+        await drop(net["dns"], "INPUT -p udp")
+        conf = f"nameserver {net['dns'].address}\noptions timeout:15\n"
+        program = (*with_resolv_conf(write(tmp_path / "resolv.conf", conf)), *EAGLE_NODE)
+        flags = [f"--seeder={name}.lan" for name in "abc"]
+        flags += ["--tracker=http://127.0.0.1:1", "--role=proxy,peer", DEFAULT_PORT]
+        async with eagle_node(
+            tmp_path, *flags, on=net["host"], program=program, advertise=False, timeout=20
+        ) as node:
+            text = "lan:14301 cannot be looked up"
+            await until_value(lambda: _status_soon(node), lambda now: text in str(now), timeout=60)
+
+
+async def _status_soon(node: Node) -> dict[str, Any]:
+    asking = asyncio.create_task(node.status())
+    done, _ = await asyncio.wait([asking], timeout=10)
+    assert done, "the event loop is blocked"
+    return asking.result()
+
+
+async def test_doctor_warns_of_one_name_for_several_seeders(tmp_path: Path) -> None:
+    """Hosts would choose different ones for a layer."""
+    async with site(tmp_path, DEFAULT_PORT, UNMEASURED, hosts=["a", "b"]) as here:
+        a = here.net["a"]
+        await here.node("a")
+        records = [f"host-record=all.lan,{here.net[name].address}" for name in "ab"]
+        records.append(f"host-record=one.lan,{a.address}")
+        await here.enter(dns_server(tmp_path, a.address, 53, records, namespace=a.namespace))
+        enter = with_resolv_conf(write(tmp_path / "resolv.conf", f"nameserver {a.address}\n"))
+        doctor = [*enter, *EAGLE_NODE, "doctor", "--no-runtimes", f"--data-dir={tmp_path}"]
+        doctor += ["--seeder=all.lan", "--seeder=one.lan", f"--tracker=http://{a.address}"]
+        argv = ["sh", "-c", '"$@" || true', "sh", *doctor, "--only-configured-registries"]
+        output = (await run(argv, namespace=here.net["b"].namespace)).stdout
+    assert re.findall(r"(\S+) has several addresses", output) == ["all.lan"]

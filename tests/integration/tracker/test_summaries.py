@@ -9,6 +9,7 @@ from eagle_node.api.schema import History, NodeProblem, ServedFrom, Totals
 from eagle_node.app.control import Summaries
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common.metrics import Metrics
+from eagle_node.common.net import Address
 from eagle_node.common.values import NodeId
 from eagle_node.config.config import Config
 from eagle_node.tracker.client import TrackerClient
@@ -38,6 +39,7 @@ def summaries(
     """The summaries of a node with recent traffic."""
     return Summaries(
         node_id=node_id,
+        address=lambda: Address("10.0.0.1", 14301),
         tracker=client,
         cache=cache,
         totals=lambda: TOTALS,
