@@ -102,7 +102,16 @@ def is_closed_to_service(path: Path) -> bool:
     found = path.stat()
     is_in_group = found.st_gid in os.getgrouplist(user.pw_name, user.pw_gid)
     is_open = found.st_mode & (stat.S_IRGRP if is_in_group else stat.S_IROTH)
-    return found.st_uid != user.pw_uid and not is_open and has_service_with_own_user()
+    if found.st_uid == user.pw_uid or is_open or _has_acl(path):
+        return False
+    return has_service_with_own_user()
+
+
+def _has_acl(path: Path) -> bool:
+    """If so, its mode does not tell who may read it (acl(5))."""
+    with suppress(OSError):
+        return "system.posix_acl_access" in os.listxattr(path)
+    return False
 
 
 def _user_of(path: Path) -> pwd.struct_passwd | None:
