@@ -12,7 +12,7 @@ import json
 import logging
 import resource
 import socket
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence, Set
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from time import thread_time
@@ -241,9 +241,26 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     await start_api(parts, control, imports, shared)
     if config.webhook_listen is not None:
         await start_webhooks(parts, config.webhook_listen, preheater)
+    follow_addresses(parts)
+
+
+def follow_addresses(parts: Parts) -> None:
+    """Follow this host's address, and the names of static roles that DNS has not answered yet."""
+    config = parts.config
+    own = parts.own
+    names = parts.role_names
+
+    def on_found() -> None:
+        own.find_own_entries(names.is_local)
+        _roles_changed(parts)
+
+    def others() -> Set[str]:
+        return own.other_hosts() or names.seeder_hosts()
+
+    parts.work["role names"] = partial(names.follow, on_found)
     if not config.advertise:
         moved = partial(move, parts)
-        parts.work["address"] = partial(follow_address, config, own.host, own.other_hosts, moved)
+        parts.work["address"] = partial(follow_address, config, own.host, others, moved)
 
 
 def measure_bandwidth(parts: Parts) -> None:

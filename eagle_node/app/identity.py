@@ -17,12 +17,21 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from eagle_node.common import net, ticks
+from eagle_node.common.dial import DnsError, Resolver
 from eagle_node.common.errors import Finding, StartError, warning
 from eagle_node.common.files import set_aside, write_atomically
-from eagle_node.common.net import Address, is_loopback, is_of_this_host, parse_ip
+from eagle_node.common.net import (
+    Address,
+    address_of,
+    is_loopback,
+    is_of_this_host,
+    parse_ip,
+    parse_url,
+)
 from eagle_node.common.values import NodeId, new_node_id
 from eagle_node.config.config import Config
 from eagle_node.config.shared import settings_files
+from eagle_node.config.values import Role
 
 log = logging.getLogger(__name__)
 LATE_LISTENERS = ("proxy", "models", "metrics", "webhook")
@@ -198,12 +207,58 @@ _DEFAULT_ROUTE_TARGETS = (Address("192.0.2.1", 9), Address("2001:db8::1", 9))
 """Documentation networks (RFC 5737, RFC 3849), to ask the routing table for the default route."""
 
 
+class RoleNames:
+    """The IP addresses behind the host names in ``--seeder`` and ``--tracker``.
+
+    They tell which entry is this node, and which of its addresses leads to the seeders.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._seeders = [each.host for each in config.seeder]
+        hosts = {*self._seeders}
+        if Role.TRACKER in config.roles | config.elected:
+            hosts.update(address_of(parse_url(url)).host for url in config.tracker)
+        self._addresses = {host: [host] for host in hosts if parse_ip(host)}
+        self._unknown = hosts - self._addresses.keys()
+        self._has_named_seeder = not self._unknown.isdisjoint(self._seeders)
+        self._resolver = Resolver()
+
+    async def look_up(self) -> None:
+        """Look up the names that have had no answer so far. It takes at most `DNS_TIMEOUT_S`."""
+        await asyncio.gather(*map(self._look_up, self._unknown))
+        self._unknown -= self._addresses.keys()
+
+    async def _look_up(self, name: str) -> None:
+        with suppress(DnsError):
+            found = [where[0] for _, where in await self._resolver.addresses(name)]
+            log.info("%s is at %s", name, ", ".join(found))
+            self._addresses[name] = found
+
+    async def follow(self, on_found: Callable[[], None]) -> None:
+        """Repeat `look_up` until each name has had an answer."""
+        while count := len(self._unknown):
+            await ticks.sleep(_POLL_S)
+            await self.look_up()
+            if len(self._unknown) < count:
+                on_found()
+
+    def is_local(self, host: str) -> bool:
+        """Whether an entry's host is this one, as far as that is known."""
+        return any(map(is_of_this_host, self._addresses.get(host, ())))
+
+    def seeder_hosts(self) -> Set[str]:
+        """The preferred address of each seeder that has one; empty if no seeder has a name."""
+        known = (self._addresses.get(host) for host in self._seeders if self._has_named_seeder)
+        return {addresses[0] for addresses in known if addresses}
+
+
 def advertised_host(config: Config, others: Set[str] = frozenset(), current: str = "") -> str:
     """The IP address at which other nodes reach this host.
 
     In order: ``--advertise``; ``--bind``; the source address of most routes to ``others`` or to the
-    configured nodes; that of the default route; any interface address. ``current`` is kept while at
-    least half of the routes use it. IPv4 wins a tie, as for a name with both kinds of addresses.
+    configured IP addresses; that of the default route; any interface address. ``current`` is kept
+    while at least half of the routes use it. IPv4 wins a tie, as for a name in ``--join`` with both
+    kinds of addresses.
     """
     if config.advertise:
         return config.advertise
@@ -212,7 +267,7 @@ def advertised_host(config: Config, others: Set[str] = frozenset(), current: str
     targets = [Address(host, 9) for host in sorted(others)[:_MAX_ROUTE_LOOKUPS]]
     if not targets:
         joined = (each for each in config.join if isinstance(each, Address))
-        targets = [*config.seeder, *(each for each in joined if parse_ip(each.host))]
+        targets = [each for each in (*config.seeder, *joined) if parse_ip(each.host)]
     vip = str(config.vip.ip) if config.vip is not None else ""
     if sources := Counter(each for each in _route_sources(targets) if each != vip):
         if sources[current] * 2 >= sources.total():

@@ -8,9 +8,8 @@ import logging
 import secrets
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +18,7 @@ from aiohttp import ClientSession
 from eagle_node import build_version
 from eagle_node.api.events import EventLog, log_events
 from eagle_node.api.routes import SOCKET_FILE
-from eagle_node.app.identity import LATE_LISTENERS, PORT_NAMES, advertised_host, node_id
+from eagle_node.app.identity import LATE_LISTENERS, PORT_NAMES, RoleNames, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.space import WATCH_S
@@ -33,7 +32,7 @@ from eagle_node.common.errors import Denied, EagleError, Finding, StartError, Us
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.local_sockets import listen_unix
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, bound_address, listen_tcp, new_session, parse_ip
+from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.common.wire import FIRST
@@ -159,7 +158,9 @@ class Parts:
     async def _build_node(self) -> None:
         """This node's id, keys, ports and cache; and its cluster, which it has not joined yet."""
         config = self.config
-        host = await self._first_host()
+        self.role_names = RoleNames(config)
+        join_hosts, _ = await asyncio.gather(self._join_hosts(), self.role_names.look_up())
+        host = advertised_host(config, join_hosts or self.role_names.seeder_hosts())
         identifier = node_id(config.data_dir, host)
         name = f"{config.name} ({identifier[:8]})"
         roles = ", ".join(sorted(config.roles))
@@ -174,6 +175,7 @@ class Parts:
         self.peer_listener = self._open_ports()
         cluster = self._new_cluster(identifier, host) if config.in_cluster else None
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
+        self.own.find_own_entries(self.role_names.is_local)
         self.health = PeerHealth(self.own.is_member)
         self.tracer = await self._open_tracer() if config.otlp_endpoint else None
         self.cache = BlobCache(config, config.data_dir / "cache", self.metrics)
@@ -353,17 +355,14 @@ class Parts:
             self.key_removal.subscribe(forget)
         await self.key_removal.start()
 
-    async def _first_host(self) -> str:
-        """The address to advertise at the start. A silent DNS server delays that only briefly."""
+    async def _join_hosts(self) -> Set[str]:
+        """The IP addresses behind the names of ``--join``, if they choose this node's address."""
         config = self.config
-        names = [each for each in config.seeder if parse_ip(each.host) is None]
-        if config.advertise or not (config.in_cluster or names):
-            return advertised_host(config)
+        if config.advertise or not config.in_cluster:
+            return frozenset()
         from eagle_node.cluster.discovery import resolve_names
 
-        hosts = await resolve_names([*config.join, *config.seeder], config.dns_server)
-        numeric = tuple(each for each in config.seeder if each not in names)
-        return advertised_host(replace(config, seeder=numeric), hosts)
+        return await resolve_names(config.join, config.dns_server)
 
     def _open_identity(self, key_file: ClusterKeyFile) -> NodeIdentity:
         identity = NodeIdentity(key_file.keys)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from typing import TYPE_CHECKING
 
 from yarl import URL
 
-from eagle_node.common.net import Address, address_of, is_host_local, is_local, is_loopback
+from eagle_node.common.net import Address, address_of, is_host_local, is_loopback, is_of_this_host
 from eagle_node.common.values import BoundedDict, NodeId, rendezvous
 from eagle_node.config.config import Config
 from eagle_node.config.values import Role
@@ -49,15 +49,20 @@ class OwnNode:
         self._zones: tuple[RoleHolders, Zones | None] | None = None
         """The latest `zones`, and the holders from which they were computed."""
         self.own_seeders: set[Address] = set()
-        if port := ports["seeder"]:
-            self.own_seeders = own_among(config.seeder, port) or {Address(host, port)}
         self.own_trackers: set[str] = set()
-        if port := ports["tracker"]:
+        self.find_own_entries(is_of_this_host)
+
+    def find_own_entries(self, is_local: Callable[[str], bool]) -> None:
+        """Find this node in ``--seeder`` and ``--tracker``. ``is_local`` judges their hosts."""
+        config = self._config
+        if port := self.ports["seeder"]:
+            own = {each for each in config.seeder if each.port == port and is_local(each.host)}
+            self.own_seeders = own or {Address(self.host, port)}
+        if port := self.ports["tracker"]:
             named = {url: address_of(URL(url)) for url in config.tracker}
-            own = own_among(list(named.values()), port)
-            urls = [url for url, address in named.items() if address in own]
+            urls = [url for url, at in named.items() if at.port == port and is_local(at.host)]
             self.own_trackers = {
-                self._tracker_url(url) for url in urls or [f"http://{Address(host, port)}"]
+                self._tracker_url(url) for url in urls or [f"http://{Address(self.host, port)}"]
             }
 
     def move(self, host: str) -> None:
@@ -262,8 +267,3 @@ class OwnNode:
         if self._is_encrypted:
             return []
         return [f"{url}/announce" for url in self.trackers()]
-
-
-def own_among(addresses: Sequence[Address], port: int) -> set[Address]:
-    """Those of ``addresses`` that name a listener of this node on ``port``."""
-    return {each for each in addresses if each.port == port and is_local(each.host)}

@@ -163,21 +163,24 @@ async def test_a_host_with_static_roles_says_that_its_tracker_has_another_key(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("roles", ["proxy,peer", "proxy,peer,seeder"])
 async def test_a_silent_dns_server_does_not_stop_a_node_whose_seeders_have_names(
-    tmp_path: Path,
+    tmp_path: Path, roles: str
 ) -> None:
-    """Each look-up takes 30 s. The node starts, names the fault, and answers all the time."""
+    """Each look-up takes 30 s. The node starts, answers all the time, and stops."""
     async with network(["dns", "host"]) as net:
         await drop(net["dns"], "INPUT -p udp")
         conf = f"nameserver {net['dns'].address}\noptions timeout:15\n"
         program = (*with_resolv_conf(write(tmp_path / "resolv.conf", conf)), *EAGLE_NODE)
         flags = [f"--seeder={name}.lan" for name in "abc"]
-        flags += ["--tracker=http://127.0.0.1:1", "--role=proxy,peer", DEFAULT_PORT]
+        flags += ["--tracker=http://127.0.0.1:1", f"--role={roles}", DEFAULT_PORT]
         async with eagle_node(
             tmp_path, *flags, on=net["host"], program=program, advertise=False, timeout=20
         ) as node:
             text = "lan:14301 cannot be looked up"
             await until_value(lambda: _status_soon(node), lambda now: text in str(now), timeout=60)
+            async with asyncio.timeout(10):
+                assert await node.terminate() == 0
 
 
 async def _status_soon(node: Node) -> dict[str, Any]:
@@ -201,3 +204,19 @@ async def test_doctor_warns_of_one_name_for_several_seeders(tmp_path: Path) -> N
         argv = ["sh", "-c", '"$@" || true', "sh", *doctor, "--only-configured-registries"]
         output = (await run(argv, namespace=here.net["b"].namespace)).stdout
     assert re.findall(r"(\S+) has several addresses", output) == ["all.lan"]
+
+
+async def test_a_seeder_that_starts_without_dns_finds_its_own_name_later(tmp_path: Path) -> None:
+    """Else it would ask itself for half of the layers, and wait for itself."""
+    image = random_image(tmp_path / "image", [64 * KIB] * 8)
+    async with site(tmp_path, DEFAULT_PORT, UNMEASURED, image=image, hosts=["a"]) as here:
+        a = here.net["a"]
+        enter = with_resolv_conf(write(tmp_path / "resolv.conf", f"nameserver {a.address}\n"))
+        flags = ("--role=proxy,peer,seeder,tracker", "--seeder=a.lan")
+        node = await here.node("a", *flags, program=(*enter, *EAGLE_NODE))
+        records = [f"host-record=a.lan,{a.address}"]
+        await here.enter(dns_server(tmp_path, a.address, 53, records, namespace=a.namespace))
+        await node.until_logged("a.lan is at")
+        for layer in image.layers:
+            await pull_blob(node, layer.digest)
+        assert "no progress" not in node.log()
