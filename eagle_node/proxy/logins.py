@@ -85,7 +85,7 @@ class Client(Struct, frozen=True):
     registry: str
     named_by: NamedBy
     origin: URL | None
-    """Where it can send this node a password; None if others could read that."""
+    """Where it can send this node a password; None if it cannot, or others could read that."""
 
     @classmethod
     def of_mirror(cls, request: web.BaseRequest, registry: str) -> Client:
@@ -100,10 +100,14 @@ class Client(Struct, frozen=True):
 
     @classmethod
     def of_proxy(cls, request: web.BaseRequest, registry: str, url: URL) -> Client:
-        """A client that requests ``url`` through the forward proxy."""
+        """A client that requests ``url`` through the forward proxy.
+
+        BuildKit has its caller get the tokens. That process has no proxy, so it cannot ask here.
+        """
         named_by = client_location(request)
         is_safe = url.scheme == "https" or named_by is NamedBy.THIS_HOST
-        return cls(registry, named_by, url.origin() if is_safe else None)
+        is_buildkit = "buildkit/" in request.headers.get(hdrs.USER_AGENT, "")
+        return cls(registry, named_by, url.origin() if is_safe and not is_buildkit else None)
 
 
 class Logins:

@@ -92,6 +92,16 @@ async def test_other_clients_of_the_mirror_get_the_real_token_service(proxy: Run
     assert (await realm(proxy, {})).path == "/token"
 
 
+@pytest.mark.parametrize(("agent", "is_real"), [("buildkit/v0.35", True), ("docker/29", False)])
+async def test_only_buildkit_gets_the_real_token_service_through_the_forward_proxy(
+    proxy: RunningProxy, agent: str, is_real: bool
+) -> None:
+    refused = await proxy.get(f"{proxy.origin.url}/v2/", "GET", **{"User-Agent": agent})
+    challenge = parse_challenge(refused.headers["WWW-Authenticate"])
+    assert isinstance(challenge, BearerChallenge)
+    assert (URL(challenge.realm).path == "/token") is is_real
+
+
 async def test_a_substitute_opens_only_what_its_login_has_pulled(
     proxy: RunningProxy, registry: Registry
 ) -> None:
