@@ -578,11 +578,14 @@ def _remedy(registry: str, status: int, message: str, settings: Sequence[str]) -
         )
     is_plain = "does not speak TLS" in message
     needs_ca = "certificate" in message
+    has_ca = any(each.startswith("ca-file") for each in settings)
     if not settings and (is_plain or needs_ca or status == 403):
         url = f"{'http' if is_plain else 'https'}://{registry}"
         ca_files = ["/path/to/ca.pem"] if needs_ca else []
         settings = settings_of(RuntimeRegistry(name=registry, url=url, ca_files=ca_files))
     then = f"then: {ACTIVATIONS[None].command}"
+    if needs_ca and has_ca:
+        then += "; if it has that, remove the runtime's outdated CA, and run mirror install again"
     if settings:
         return f"the node needs a [[registry]] table in {CONFIG} with {', '.join(settings)}; {then}"
     return (

@@ -77,18 +77,18 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         file = config.effective_file()
         after = _with_config_path(file, roots[0])
         plan.changes.append(toml_blocks.change(files, file.path, runtime, after))
-    selected = set(mirror.names([_DEFAULT]))
+    named = set(mirror.names([_DEFAULT]))
     contents = {}
-    for name in sorted(_registries(files, roots) | selected):
+    for name in sorted(_registries(files, roots) | named):
         path, source, content = find_hosts(files, roots, name)
         registry = ALL_OTHER_REGISTRIES if name == _DEFAULT else name
         hosts = toml_blocks.parse(content, source)
         upstream = upstream_of(registry, hosts, source, node=mirror.url)
-        is_mirrored = name in selected or _has_our_host(files, path, backup)
+        is_mirrored = name in mirror.registries or _has_our_host(files, path, backup)
         if not is_mirrored and mirror.has_defaults:
             is_mirrored = not (upstream.unsupported or is_host_local(name))
             if not is_mirrored:
-                plan.notes.append(_bypass_note(upstream))
+                plan.notes.append(bypass_note(upstream))
         if is_mirrored:
             plan.upstreams.append(upstream)
             if upstream.unsupported:
@@ -191,8 +191,14 @@ def logins(files: HostFiles) -> list[str]:
     return [name for each in tables for name in each if table(each, name, "auth")]
 
 
-def _bypass_note(upstream: RuntimeRegistry) -> str:
+def bypass_note(upstream: RuntimeRegistry) -> str:
+    """Why a registry that the operator has not named gets no mirror, and the way out."""
     why = _difference(upstream) if upstream.unsupported else "it is a registry of this host"
+    if upstream.name == ALL_OTHER_REGISTRIES:
+        return (
+            f"pulls from {ALL_OTHERS} do not use the node: {why}; to change that, give the mirror "
+            "a CA file and no other settings, and run this again"
+        )
     return (
         f"pulls from {upstream.name} do not use the node: {why}; to change that, run: eagle-node "
         f"mirror install --registry {upstream.name}"
@@ -293,10 +299,12 @@ class ContainerdConfig:
         file. A new file is written as version 2, which containerd 1.x and 2.x both read.
 
         In version 1, containerd 1.x reads only the short name. 2.x reads each name, but of two in
-        one file it takes one at random.
+        one file it takes one at random. From version 3 on, the other names are other plugins.
         """
         version = document.get("version", main.get("version", 2 if is_new else 1))
         first = _PLUGINS[min(max(version, 1), 3)] if isinstance(version, int) else _PLUGINS[2]
+        if first == _PLUGINS[3]:
+            return first
         plugins = table(document, "plugins")
         existing = next((name for name in (first, *_PLUGINS.values()) if name in plugins), first)
         return existing if existing == first or version != 1 or self._is_2x() else first

@@ -113,7 +113,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
         plan.changes.append(_own_file(files, PROXY_RECORD, _rendered(to_builtins(proxy))))
         plan.upstreams.extend(_upstream(files, name, mirror.url) for name in proxy.registries)
         intercepted = [*proxy.registries, *_with_local_ca(files)]
-        settings = _proxy_settings(site_proxy(files, backup, mirror.url), intercepted, mirror.url)
+        site = site_proxy(files, backup, mirror.url)
+        settings = _proxy_settings(site, intercepted, _direct(document), mirror.url)
         if proxy.has_drop_in:
             plan.changes.append(_own_file(files, DROP_IN, _drop_in(settings)))
         else:
@@ -415,7 +416,7 @@ def _with_local_ca(files: HostFiles) -> list[str]:
 
 
 def _proxy_settings(
-    site: Mapping[str, Variable], registries: Collection[str], url: str
+    site: Mapping[str, Variable], registries: Collection[str], direct: Sequence[str], url: str
 ) -> dict[str, str]:
     """The settings that send ``registries`` to the node, and as few other hosts as possible.
 
@@ -424,11 +425,19 @@ def _proxy_settings(
     if HTTPS in site or HTTP in site:
         return {HTTPS: url}
     entries = _entries(site[EXCEPTIONS].value) if EXCEPTIONS in site else []
-    for entry in _DIRECT:
+    for entry in direct:
         is_needed = entry not in entries and not in_no_proxy(",".join(entries), entry, None)
         if is_needed and not any(_covers(entry, name) for name in registries):
             entries.append(entry)
     return {HTTPS: url, EXCEPTIONS: ",".join(entries)}
+
+
+def _direct(document: Mapping[str, object]) -> list[str]:
+    """The hosts that dockerd is to reach without the node.
+
+    With a proxy, it would not fall back from HTTPS to plain HTTP for its insecure registries.
+    """
+    return [*_DIRECT, *toml_blocks.strings(document.get("insecure-registries"))]
 
 
 def _entries(exceptions: object) -> list[str]:
@@ -447,7 +456,7 @@ def _without_proxy(current: bytes, backed_up: BackedUpFile) -> bytes:
     if proxies.get(HTTPS) != backed_up.url:
         return current
     before = _proxies(_parse(backed_up.before))
-    ours = set(_DIRECT) - set(_entries(before.get(EXCEPTIONS)))
+    ours = set(_direct(document)) - set(_entries(before.get(EXCEPTIONS)))
     exceptions = [entry for entry in _entries(proxies.get(EXCEPTIONS)) if entry not in ours]
     restored = proxies | {HTTPS: before.get(HTTPS), EXCEPTIONS: ",".join(exceptions)}
     document[_PROXIES] = {name: value for name, value in restored.items() if value}

@@ -138,8 +138,9 @@ def _server(name: str, url: SplitResult, settings: Document, source: str) -> Run
     path = url.path.rstrip("/").removesuffix("/v2")
     in_directory = partial(posixpath.join, posixpath.dirname(source))
     pairs = [(in_directory(pair[0]), in_directory(pair[-1])) for pair in client_files(settings)]
+    tries_tls = url.scheme == "https" or url.netloc.endswith(":443")  # then it tries plain HTTP
     checks = {
-        "does not verify the certificate": settings.get("skip_verify") and url.scheme == "https",
+        "does not verify the certificate": settings.get("skip_verify") and tries_tls,
         "sends custom headers": settings.get("header"),
         "uses a path without /v2": not has_v2,
         "has several client certificates": len(pairs) > 1,
@@ -315,7 +316,8 @@ def _mirror_notes(
     if not (missing := [url for url in urls if url not in [*known, (before or {}).get("url")]]):
         return
     if is_adopted:
-        yield f"for {name} the node will ask {', then '.join(urls)} first, as the runtime did"
+        order = ", then ".join(urls)
+        yield f"for {name} the node will ask {order} first, but without the runtime's logins"
     else:
         yield (
             f"for {name} the node does not ask {' or '.join(missing)}, unlike the runtime: its "

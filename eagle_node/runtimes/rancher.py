@@ -75,6 +75,11 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     rewritten = [name for name in dict.fromkeys(names) if _is_rewritten(base, name)]
     notes = [_rewrite_note(name, runtime, theirs.get(name, ""), mirror.url) for name in rewritten]
     names = [name for name in dict.fromkeys(names) if name not in rewritten]
+    for upstream in upstreams:
+        is_chosen = upstream.name in (*mirror.registries, *earlier)
+        if upstream.unsupported and upstream.name in names and not is_chosen:
+            names.remove(upstream.name)
+            notes.append(containerd.bypass_note(upstream))
     if source := _file_without_fallback(files, runtime):
         names = []
         if not any(_has_url(each, mirror.url) for each in theirs.values()):

@@ -192,6 +192,21 @@ def test_registries_with_a_directory_of_their_own_use_the_node_as_well() -> None
     assert insecure in written(planned(contents, "r.example"))
 
 
+@pytest.mark.parametrize("url", ["https://cache.example", "http://cache.example:443"])
+def test_an_unverified_mirror_of_all_registries_stays_the_first(url: str) -> None:
+    """The node would skip it, and get each image elsewhere."""
+    plan = planned({DEFAULT: f'[host."{url}"]\nskip_verify = true\n'})
+    assert DEFAULT not in written(plan)
+    assert "give the mirror a CA file" in plan.notes[0]
+
+
+def test_a_file_of_version_3_gets_the_images_plugin_beside_the_former_table() -> None:
+    plan = planned({CONFIG: f'version = 3\n[plugins."{V2}"]\nstream_server_port = "0"\n'})
+    plugins = parsed(plan, CONFIG)["plugins"]
+    assert "config_path" in plugins["io.containerd.cri.v1.images"]["registry"]
+    assert "registry" not in plugins[V2]
+
+
 @pytest.mark.parametrize(
     ("path", "text", "expected"),
     [

@@ -43,6 +43,15 @@ def test_a_new_file_names_the_node_for_all_registries() -> None:
     assert mirrors(after({}, "ghcr.io")) == {"ghcr.io": NODE}
 
 
+def test_a_registry_behind_an_unverified_mirror_is_left_out_unless_it_is_named() -> None:
+    """The node would skip that mirror, and get the image elsewhere."""
+    contents = {GENERATED: '[host."https://cache.example"]\nskip_verify = true\n'}
+    assert mirrors(after(contents)) == {"*": NODE}
+    (note,) = plan_for(Runtime.K3S, contents).notes
+    assert note.startswith("pulls from priv.example:5443 do not use the node")
+    assert mirrors(after(contents, "priv.example:5443")) == {"priv.example:5443": NODE}
+
+
 def test_registries_of_an_earlier_install_stay() -> None:
     assert mirrors(after({CONFIG: after({})}, "ghcr.io")) == {"ghcr.io": NODE, "*": NODE}
 
