@@ -1,14 +1,16 @@
+# With run_once, an unreachable host would end the play, even with ignore_unreachable.
 - name: Find out which of the first hosts can be reached
-  ansible.builtin.ping:
+  ansible.builtin.raw: "true"
   loop: "{{ eagle_node_first_hosts }}"
   delegate_to: "{{ item }}"
-  run_once: true
-  register: eagle_node_pinged
+  when: inventory_hostname == ansible_play_batch[0]
+  register: eagle_node_reached
+  changed_when: false
   ignore_unreachable: true
 
 - name: Ask those whether they are members
   ansible.builtin.command: eagle-node token --ttl 1s
-  loop: "{{ eagle_node_pinged.results | selectattr('ping', 'defined') | map(attribute='item') | list }}"
+  loop: "{{ eagle_node_reached.results | rejectattr('unreachable', 'defined') | map(attribute='item') | list }}"
   delegate_to: "{{ item }}"
   run_once: true
   register: eagle_node_asked
