@@ -19,7 +19,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from eagle_node.api.schema import Status
-from eagle_node.app.identity import advertised_host, forget_membership, stored_node_id
+from eagle_node.app.identity import RoleNames, advertised_host, forget_membership, stored_node_id
 from eagle_node.cli import service
 from eagle_node.cli.arguments import given_options
 from eagle_node.cli.mirror import RuntimeSetUp, installed_set_up, prepare_set_up, set_up
@@ -169,7 +169,9 @@ def _print_invitation(
 
 def _own_address(config: Config) -> str:
     """Where other hosts reach this node's peer port; the default port is left out."""
-    host = advertised_host(config)
+    names = RoleNames(config)
+    asyncio.run(names.look_up())
+    host = advertised_host(config, names.seeder_hosts())
     port = config.peer_port
     if running := running_node(config.data_dir):
         port = running.ports.get("peer", port)
