@@ -437,7 +437,8 @@ def _direct(document: Mapping[str, object]) -> list[str]:
 
     With a proxy, it would not fall back from HTTPS to plain HTTP for its insecure registries.
     """
-    return [*_DIRECT, *toml_blocks.strings(document.get("insecure-registries"))]
+    insecure = toml_blocks.strings(document.get("insecure-registries"))
+    return [*_DIRECT, *(each.rpartition("://")[2] for each in insecure)]
 
 
 def _entries(exceptions: object) -> list[str]:
@@ -455,8 +456,9 @@ def _without_proxy(current: bytes, backed_up: BackedUpFile) -> bytes:
     proxies = _proxies(document)
     if proxies.get(HTTPS) != backed_up.url:
         return current
-    before = _proxies(_parse(backed_up.before))
-    ours = set(_direct(document)) - set(_entries(before.get(EXCEPTIONS)))
+    former = _parse(backed_up.before)
+    before = _proxies(former)
+    ours = {*_direct(document), *_direct(former)} - set(_entries(before.get(EXCEPTIONS)))
     exceptions = [entry for entry in _entries(proxies.get(EXCEPTIONS)) if entry not in ours]
     restored = proxies | {HTTPS: before.get(HTTPS), EXCEPTIONS: ",".join(exceptions)}
     document[_PROXIES] = {name: value for name, value in restored.items() if value}

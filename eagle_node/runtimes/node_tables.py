@@ -304,6 +304,12 @@ def _url_notes(upstream: RuntimeRegistry, before: Document) -> Iterator[str]:
     if upstream.url != before.get("url"):
         risk = ", also with their passwords" if upstream.url.startswith("http:") else ""
         yield f"the node will reach {upstream.name} at {upstream.url} for all its clients{risk}"
+        url = urlsplit(upstream.url)
+        if upstream.source.endswith("/hosts.toml") and url.netloc != upstream.name and not url.path:
+            yield (
+                f"unlike containerd, the node will not send {url.netloc} the registry's name (ns); "
+                f"if it is a cache of several registries, make it a [host] in {upstream.source}"
+            )
 
 
 def _mirror_notes(

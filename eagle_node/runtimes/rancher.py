@@ -75,9 +75,9 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     rewritten = [name for name in dict.fromkeys(names) if _is_rewritten(base, name)]
     notes = [_rewrite_note(name, runtime, theirs.get(name, ""), mirror.url) for name in rewritten]
     names = [name for name in dict.fromkeys(names) if name not in rewritten]
+    chosen = [*mirror.registries, *(() if _ALL in earlier else earlier)]
     for upstream in upstreams:
-        is_chosen = upstream.name in (*mirror.registries, *earlier)
-        if upstream.unsupported and upstream.name in names and not is_chosen:
+        if upstream.unsupported and upstream.name in names and upstream.name not in chosen:
             names.remove(upstream.name)
             notes.append(containerd.bypass_note(upstream))
     if source := _file_without_fallback(files, runtime):

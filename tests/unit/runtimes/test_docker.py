@@ -249,15 +249,16 @@ def test_the_https_proxy_is_for_the_registry_and_not_for_public_ones(
 
 
 def test_other_insecure_registries_are_reached_without_the_proxy(tmp_path: Path) -> None:
-    before = {"insecure-registries": ["plain.test", "r.test"]}
+    before = {"insecure-registries": ["http://plain.test", "r.test"]}
     path = write(tmp_path, CONFIG, json.dumps(before))
     with_proxy(tmp_path, "r.test")
     edited = json.loads(path.read_text()) | {"debug": True}
     assert in_no_proxy(edited["proxies"]["no-proxy"], "plain.test", 443)
     assert not in_no_proxy(edited["proxies"]["no-proxy"], "r.test", 443)
+    del edited["insecure-registries"]
     path.write_text(json.dumps(edited))
     uninstalled(tmp_path)
-    assert json.loads(path.read_text()) == before | {"debug": True}
+    assert json.loads(path.read_text()) == {"debug": True}
 
 
 def test_an_old_dockerd_gets_a_drop_in(tmp_path: Path) -> None:

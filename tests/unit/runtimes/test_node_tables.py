@@ -201,6 +201,17 @@ def test_the_mirrors_of_a_runtime_are_adopted_in_their_order_and_named(
     assert any("the node will ask https://a.example" in each for each in plan.notes)
 
 
+@pytest.mark.parametrize(
+    ("server", "is_noted"), [("https://cache.example", True), ("http://r.example", False)]
+)
+def test_a_server_that_may_be_a_cache_of_several_registries_is_noted(
+    server: str, is_noted: bool
+) -> None:
+    hosts = {f"{_CERTS}/r.example/hosts.toml": f'server = "{server}"\n'}
+    plan = plan_for(Runtime.CONTAINERD, {CONFIG: "", **hosts})
+    assert any("make it a [host]" in each for each in plan.notes) is is_noted
+
+
 def test_adopted_mirrors_outlast_the_next_install_and_go_with_the_uninstall(tmp_path: Path) -> None:
     write(tmp_path, CONFIG, THEIRS)
     write(tmp_path, f"{DIRECTORY}/hosts.toml", _HOSTS)

@@ -47,6 +47,7 @@ def test_a_registry_behind_an_unverified_mirror_is_left_out_unless_it_is_named()
     """The node would skip that mirror, and get the image elsewhere."""
     contents = {GENERATED: '[host."https://cache.example"]\nskip_verify = true\n'}
     assert mirrors(after(contents)) == {"*": NODE}
+    assert mirrors(after(contents | {CONFIG: after({GENERATED: ""})})) == {"*": NODE}
     (note,) = plan_for(Runtime.K3S, contents).notes
     assert note.startswith("pulls from priv.example:5443 do not use the node")
     assert mirrors(after(contents, "priv.example:5443")) == {"priv.example:5443": NODE}
