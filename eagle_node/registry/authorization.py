@@ -456,6 +456,11 @@ _SCHEMA = (
     "CREATE INDEX permission_decided ON permission (decided_at)",
     "CREATE TABLE refusal (name BLOB PRIMARY KEY, decided_at REAL NOT NULL) WITHOUT ROWID",
 )
+_REFUSE = (
+    "INSERT INTO refusal VALUES (?, max(?, ?)) ON CONFLICT (name) DO UPDATE SET"
+    " decided_at = max(excluded.decided_at, decided_at)"
+)
+"""A refusal is dated after all that was stored before it, also if the clock was set back."""
 
 
 class _Row(NamedTuple):
@@ -581,10 +586,11 @@ class AuthorizationStore(AnswerStore):
         self._pending = {}
 
         def work(connection: sqlite3.Connection) -> sqlite3.Cursor:
+            ((latest,),) = connection.execute("SELECT coalesce(max(decided_at), 0) FROM permission")
             for (resource, identity), (at, size) in pending.items():
                 name = self._row_key(resource, identity)
                 if isinstance(resource, _Scope):
-                    connection.execute("INSERT OR REPLACE INTO refusal VALUES (?, ?)", (name, at))
+                    connection.execute(_REFUSE, (name, at, math.nextafter(latest, math.inf)))
                 elif at is None:
                     connection.execute("DELETE FROM permission WHERE name = ?", (name,))
                 else:

@@ -248,7 +248,11 @@ class RegistryClient(RegistryApi):
             self.pull_limits.record(query.registry, reply.headers)
             if reply.status != 200:
                 await self.raise_for_status(reply, resource, "MANIFEST_UNKNOWN")
-            check_content_type(reply, subject)
+            try:
+                check_content_type(reply, subject)
+            except Unavailable as error:
+                self._note_outage(reply, resource, error)
+                raise
             if coding := content_coding(reply.headers):
                 raise Unverifiable(f"{reply.name} sent {subject} in Content-Encoding {coding[:40]}")
             if (size := content_length(reply.headers) or 0) > MAX_MANIFEST:
@@ -660,8 +664,13 @@ class RegistryClient(RegistryApi):
             raise Unavailable(str(error))
         if not resource.is_client_url and await self._is_front_end(reply, body):
             error = Unavailable(f"{error}, and for /v2/: no registry is behind that address")
-            self.health.failed(reply.request.endpoint.name, resource.credentials, error, math.inf)
+        if isinstance(error, Unavailable) and 400 <= reply.status < 500:
+            self._note_outage(reply, resource, error)
         raise error
+
+    def _note_outage(self, reply: Reply, resource: Resource, error: Unavailable) -> None:
+        """Record the failure of a response whose status alone does not count as one."""
+        self.health.failed(reply.request.endpoint.name, resource.credentials, error, math.inf)
 
     async def _is_front_end(self, reply: Reply, body: bytes) -> bool:
         """Whether a "not found" comes from a front end that has lost its registry.

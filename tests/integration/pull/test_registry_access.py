@@ -15,7 +15,7 @@ from tests.support import KIB, MIB, http, write
 from tests.support.clients import Route, containerd
 from tests.support.faults import link
 from tests.support.images import files_image, random_image
-from tests.support.node import EAGLE_NODE
+from tests.support.node import EAGLE_NODE, eagle_node, problems
 from tests.support.origin import NAME, Origin, scripted_origin
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, pull_image
@@ -41,6 +41,18 @@ async def test_a_host_pulls_past_a_banned_seeder_which_learns_of_it(
         seeder = await here.node("seeder", *banning.flags)
         child = await here.node("child", *here.registry.flags, *seeder.pins)
         await until(is_known)
+
+
+@pytest.mark.parametrize("status", [200, 408])
+async def test_status_names_a_registry_whose_front_end_sends_a_page(
+    tmp_path: Path, status: int
+) -> None:
+    async def page(_: web.Request) -> web.Response:
+        return web.Response(status=status, text="<html>", content_type="text/html")
+
+    async with scripted_origin(page) as registry, eagle_node(tmp_path, *registry.flags) as node:
+        assert (await http.get(manifest_url(node, "v1"))).status == 502
+        assert f"registry {NAME}" in [each["subject"] for each in problems(await node.status())]
 
 
 @pytest.mark.slow

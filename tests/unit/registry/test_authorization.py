@@ -337,6 +337,20 @@ async def test_a_clock_that_is_set_back_ends_only_permissions_from_before_a_lost
         assert [await store.get(blob, TOKEN) for blob in (BLOB, SIBLING)] == [None, stored(None)]
 
 
+async def test_a_denial_ends_earlier_permissions_also_if_the_clock_was_set_back(env: Setup) -> None:
+    env.now += 1000
+    async with env.store() as store:
+        for blob in (BLOB, ELSEWHERE):
+            store.allowed(blob, TOKEN)
+        assert await store.get(BLOB, TOKEN) is not None
+        for step_s in (-60, -60, 200):
+            env.now += step_s
+            if step_s < 0:
+                store.revoke(SIBLING, TOKEN, with_repository=True)
+            assert await store.get(BLOB, TOKEN) is None
+            assert await store.get(ELSEWHERE, TOKEN) is not None
+
+
 async def test_a_permission_that_cannot_be_written_ends_no_other(env: Setup) -> None:
     abort = "CREATE TRIGGER full BEFORE INSERT ON permission BEGIN SELECT RAISE(ABORT, ''); END"
     async with env.store() as store:
