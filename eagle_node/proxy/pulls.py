@@ -204,9 +204,11 @@ class Pulls:
         if client[1] == CHECK_AGENT:
             yield ResponseProgress(self._metrics, Pull("", repository, client))
             return
-        pull = self._find(client, repository, reference) or self._begin(
-            client, str(image), repository
-        )
+        pull = self._find(client, repository, reference)
+        if pull is not None and pull.image == str(image) and _has_given_up(pull):
+            self._end(pull)
+            pull = None
+        pull = pull or self._begin(client, str(image), repository)
         pull.known.add(reference)
         with self._track(pull, reference, request) as progress:
             yield progress
@@ -351,6 +353,11 @@ def pull_summary(pull: ImagePull) -> str:
         return f"pulled {pull.image} for {client}: {amount}"
     failed = f"pull failed: {pull.image} for {client}: {pull.error}"
     return f"{failed}; {amount}" if sent.total else failed
+
+
+def _has_given_up(pull: Pull) -> bool:
+    """Whether a blob has failed, and no request runs. To ask for its image again is a new pull."""
+    return not pull.responses and not pull.requested.isdisjoint(pull.errors)
 
 
 def _is_challenge(error: EagleError, request: web.BaseRequest) -> bool:

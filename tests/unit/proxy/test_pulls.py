@@ -136,6 +136,18 @@ async def test_only_the_whole_blob_repairs_a_pull_that_has_got_wrong_bytes(is_wh
     assert [each.error for each in ended] == ["" if is_whole else "wrong bytes"]
 
 
+async def test_a_failed_pull_is_reported_though_the_client_pulls_the_image_again() -> None:
+    pulls, reported = new_pulls()
+    for has_failed in (True, False):
+        with pulls.manifest(REQUEST, IMAGE) as progress:
+            progress.served("registry", len(MANIFEST))
+        with pulls.blob(REQUEST, BLOB) as progress:
+            progress.served("registry", 1)
+            if has_failed:
+                progress.fail(Unavailable("down"))
+    assert [each.error for each in reported] == ["down", ""]
+
+
 async def test_a_pull_of_some_layers_ends_when_the_client_is_idle() -> None:
     pulls, reported = new_pulls()
     with pulls.manifest(REQUEST, IMAGE) as progress:
