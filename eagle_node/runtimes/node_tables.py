@@ -138,7 +138,8 @@ def _server(name: str, url: SplitResult, settings: Document, source: str) -> Run
     path = url.path.rstrip("/").removesuffix("/v2")
     in_directory = partial(posixpath.join, posixpath.dirname(source))
     pairs = [(in_directory(pair[0]), in_directory(pair[-1])) for pair in client_files(settings)]
-    tries_tls = url.scheme == "https" or url.netloc.endswith(":443")  # then it tries plain HTTP
+    # On port 443, containerd tries TLS first even for an http:// URL.
+    tries_tls = url.scheme == "https" or url.netloc.endswith(":443")
     checks = {
         "does not verify the certificate": settings.get("skip_verify") and tries_tls,
         "sends custom headers": settings.get("header"),
