@@ -13,7 +13,7 @@ from msgspec import Struct
 from eagle_node.cache.blob_file import PEER_WAIT_S, BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common import clock
-from eagle_node.common.errors import EagleError, SizeMismatch, Unavailable
+from eagle_node.common.errors import Denied, EagleError, SizeMismatch, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, retrieve_error, shield
@@ -45,7 +45,8 @@ class BlobRequest(Struct, frozen=True, kw_only=True):
     """False: only the ranges that are read are fetched."""
     may_use_peers: bool = True
     is_for_this_host: bool = False
-    """True makes this node a host of the blob's roll-out, once the download is opened."""
+    """True makes this node a host of the blob's roll-out, once the download is opened or has
+    failed. A refusal does not count: any client can cause one."""
 
     @property
     def question(self) -> Question:
@@ -202,6 +203,7 @@ class Download:
     def end(self, error: EagleError | None) -> None:
         """Give the outcome to all who wait, and release the file."""
         if not self.opened.done():
+            self.trace.is_for_this_host = self._is_for_this_host and not isinstance(error, Denied)
             self.opened.set_exception(error or Unavailable(f"{self.digest} was not fetched"))
         if error is None:
             self.finished.set_result(None)

@@ -42,7 +42,8 @@ class Subject(Struct, frozen=True, kw_only=True):
     sizes: Mapping[Digest, int]
     """Of its blobs."""
     configs: frozenset[Digest] = frozenset()
-    """These begin no roll-out: a lazy pull, or ``skopeo inspect``, reads no other blob whole."""
+    """These begin a roll-out only if they fail: a lazy pull, or ``skopeo inspect``, reads no other
+    blob whole."""
 
 
 class _Rate:
@@ -104,6 +105,12 @@ class _Blob:
         is_whole = self.ended_at is not None and self.have_bytes == self.size
         has_source = self.trace.parent is not None or self.trace.origin is not None
         return is_whole and has_source and not self.has_image
+
+    def begins_rollout(self, subject: Subject) -> bool:
+        """A blob that no source has described needs a manifest: a client may ask for any digest."""
+        if self.error:
+            return bool(self.size or subject.sizes)
+        return self.digest not in subject.configs
 
     def sample(self, download: Download, now: float) -> None:
         if download.file is not None:
@@ -282,7 +289,7 @@ class Progress:
                     waits[blob.digest] = self._observer.of_download(download)
                 if blob.trace.is_for_this_host and not blob.has_image:
                     subject = self._subject_of(blob.digest)
-                    if blob.digest not in subject.configs or self._running_image(subject):
+                    if blob.begins_rollout(subject) or self._running_image(subject):
                         grown.add(self._add_to_image(blob, subject))
         for image in grown:
             image.count_cached(self._observer.cache)

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from eagle_node.api.client import ApiClient
+from eagle_node.common.values import digest_of
 from eagle_node.rollouts.messages import MAX_ROWS
 from tests.support import MIB, http
 from tests.support.images import MANIFEST_TYPE, random_image
 from tests.support.node import PATIENT, cluster_key
-from tests.support.origin import NAME
+from tests.support.origin import NAME, Behaviour
 from tests.support.pulls import (
     REPOSITORY,
     blob_url,
@@ -19,7 +22,7 @@ from tests.support.pulls import (
     pull_image,
     until_traffic,
 )
-from tests.support.site import site
+from tests.support.site import scripted_site, site
 from tests.support.waiting import until_value
 
 
@@ -83,3 +86,25 @@ async def test_a_host_that_reads_the_config_and_ranges_is_in_no_rollout(tmp_path
             assert len((await api.rollouts()).rollouts) == 1
             hosts = (await api.rollout("1")).hosts
             assert [each.id for each in hosts] == [(await api.status()).node.id]
+
+
+@pytest.mark.parametrize("is_config", [False, True])
+async def test_a_host_whose_first_blob_does_not_begin_has_failed(
+    tmp_path: Path, is_config: bool
+) -> None:
+    """It used to be missing from the roll-out. A digest that no manifest names begins none."""
+    image = random_image(tmp_path / "image", [MIB])
+    first = image.config if is_config else image.layers[0]
+    async with scripted_site(tmp_path, PATIENT, *cluster_key(tmp_path / "key")) as here:
+        here.registry.add_manifest("latest", image.content(image.manifest).read_bytes())
+        node = await here.node("s")
+        await http.get(manifest_url(node, "latest"), headers={"Accept": MANIFEST_TYPE})
+        for digest in (digest_of(b"unknown"), first.digest):
+            here.registry.always(digest, Behaviour(status=500))
+            assert (await http.get(blob_url(node, digest))).status >= 500
+        async with ApiClient(node.api_url) as api:
+            await until_value(api.rollouts, lambda found: any(r.ended_s for r in found.rollouts))
+            assert len((await api.rollouts()).rollouts) == 1
+            (host,) = (await api.rollout("1")).hosts
+    assert (host.state, host.have_bytes) == ("failed", 0)
+    assert "500" in host.error
