@@ -327,12 +327,12 @@ def is_of_this_host(ip: str) -> bool:
     """
     if parse_ip(ip) is None:
         return False
-    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind((ip, 0))
-        except OSError:
-            return False
+    try:
+        family, *_, where = socket.getaddrinfo(ip, 0, flags=socket.AI_NUMERICHOST)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind(where)  # unlike ``(ip, 0)``, it has the scope of a link-local address
+    except (OSError, UnicodeError):
+        return False
     return True
 
 

@@ -220,3 +220,31 @@ async def test_a_seeder_that_starts_without_dns_finds_its_own_name_later(tmp_pat
         for layer in image.layers:
             await pull_blob(node, layer.digest)
         assert "no progress" not in node.log()
+
+
+async def test_a_seeder_finds_its_own_address_with_a_scope(tmp_path: Path) -> None:
+    """Else it would ask itself for half of the layers, and wait for itself."""
+    image = random_image(tmp_path / "image", [64 * KIB] * 8)
+    async with site(tmp_path, DEFAULT_PORT, UNMEASURED, image=image, hosts=["a"]) as here:
+        await here.net["a"].ip("address add fe80::5/64 dev eth0 nodad")
+        node = await here.node("a", "--role=proxy,peer,seeder,tracker", "--seeder=[fe80::5%eth0]")
+        for layer in image.layers:
+            await pull_blob(node, layer.digest)
+        assert "no progress" not in node.log()
+
+
+async def test_token_names_the_address_that_leads_to_a_seeder_with_a_name(tmp_path: Path) -> None:
+    """The default route leads elsewhere."""
+    async with network(["a", "b"]) as net:
+        a = net["a"]
+        await a.ip("link add wan up type veth peer name port", "link set port up")
+        await a.ip("address add 10.99.0.2/24 dev wan", "route replace default via 10.99.0.1")
+        records = [f"host-record=b.lan,{net['b'].address}"]
+        enter = with_resolv_conf(write(tmp_path / "resolv.conf", f"nameserver {a.address}\n"))
+        cluster_key(tmp_path / "key")
+        text = 'data-dir = "data"\ncluster-key-file = "key"\n'
+        text += 'seeder = ["b.lan"]\ntracker = ["http://b.lan"]\n'
+        token = [*enter, *EAGLE_NODE, "token", f"--config={write(tmp_path / 'config.toml', text)}"]
+        async with dns_server(tmp_path, a.address, 53, records, namespace=a.namespace):
+            done = await run(token, namespace=a.namespace)
+    assert f"eagle-node join {a.address} " in done.stdout
