@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import socket
 import sqlite3
@@ -18,12 +19,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from eagle_node.cache.files import FORMAT, Descriptor, Header, blob_directory
+from eagle_node.cache.files import FORMAT, Descriptor, Header, blob_directory, recover
 from eagle_node.cache.hashes import root_of
 from eagle_node.common.errors import StartError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, Origin, digest_hex, digest_of
+from tests.support.users import NOBODY, public_directory
 from tests.support.waiting import until
 from tests.unit.cache import kill_victim
 from tests.unit.cache.builders import (
@@ -154,6 +156,24 @@ async def test_partial_blobs_of_other_formats_are_removed_with_one_line(
     assert line.startswith("removed 3 blobs of another format")
     assert not any(cache.directory(digest_of(each)).exists() for each in (DATA, b"one", b"two"))
     assert (root / "lost+found").exists()
+
+
+async def test_blobs_of_another_user_stay_and_are_named(caplog: pytest.LogCaptureFixture) -> None:
+    """As after a start as root."""
+    with public_directory() as root:
+        async with make_cache(root) as cache:
+            await ingest(cache, DATA)
+        directory = blob_directory(root, DIGEST)
+        directory.parent.chmod(0o777)
+        directory.chmod(0o700)
+        os.seteuid(NOBODY)
+        try:
+            assert not recover(root)
+        finally:
+            os.seteuid(0)
+        assert [each.digest for each in recover(root)] == [DIGEST]
+    (line,) = caplog.messages
+    assert f"belong to another user, such as {directory}" in line
 
 
 async def test_files_that_were_created_just_before_a_kill_are_no_blob(root: Path) -> None:
