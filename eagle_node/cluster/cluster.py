@@ -457,6 +457,9 @@ class Cluster:
         found += self._saved.problems()
         if self._vip is not None:
             found += self._vip.problems()
+            if not self._may_hold_vip():
+                text = "this node leaves it to its former cluster, whose members reject this node"
+                found.append(warning("virtual IP", text, "join that cluster again"))
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""

@@ -173,7 +173,9 @@ class TrackerClient:
         if not errors or not all(errors):
             return
         remedy = "start a node with that role there, open its peer port, or correct --tracker"
-        if self._trust.knows_callers and "certificate is not trusted" in errors[0]:
+        if "certificate is not yet valid" in errors[0]:
+            remedy = "set this host's clock"
+        elif self._trust.knows_callers and "certificate is not trusted" in errors[0]:
             remedy = "that node has another cluster key; give this host the cluster's current one"
         yield warning("tracker", f"no tracker takes announcements: {errors[0]}", remedy)
 

@@ -13,7 +13,7 @@ import pytest
 from tests.support import write
 from tests.support.fleet import fleet, until_converged
 from tests.support.netns import Host, network
-from tests.support.node import DEFAULT_PORT, UNMEASURED, cluster_key, eagle_node
+from tests.support.node import DEFAULT_PORT, UNMEASURED, cluster_key, eagle_node, problems
 from tests.support.site import site
 from tests.support.waiting import until, until_value
 
@@ -84,6 +84,7 @@ async def test_a_node_that_has_missed_a_rotation_leaves_the_address_to_its_forme
         await stale.until_status(_has_lease)
         await asyncio.sleep(2)  # the probes before it would take the address need 0.3 s
         assert "took virtual IP" not in stale.log()
+        assert "leaves it to its former cluster" in str(problems(await stale.status()))
         await others[1].kill()
         await until(lambda: has(here.net["c"], VIP), timeout=60)
 
