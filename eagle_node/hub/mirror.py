@@ -158,6 +158,14 @@ class HubMirror:
             headers["X-Repo-Commit"] = error.commit
         return status, headers, msgspec.json.encode({"error": str(error)})
 
+    def ignores_status(self, http: web.BaseRequest) -> bool:
+        """hf-hub 1.0 for Rust checks the status of a file's HEAD, and caches any body of its GET.
+
+        The node answers that HEAD from a listing, so in an outage only the GET fails.
+        """
+        is_hf_hub = http.headers.get(hdrs.USER_AGENT, "").startswith("hf-hub/1.")
+        return is_hf_hub and http.method == hdrs.METH_GET and "/resolve/" in http.raw_path
+
     async def _answer(
         self, http: web.BaseRequest, hub: Hub, target: str, *, proxied_endpoint: URL | None
     ) -> web.StreamResponse:
@@ -314,7 +322,8 @@ class HubMirror:
         repository = repository_of_write(request.path.partition("?")[0], hub.name)
 
         def on_status(status: int) -> None:
-            if status >= 500 and isinstance(failure, Denied | Unavailable):
+            is_lost = status >= 500 or (status >= 400 and self.ignores_status(request.http))
+            if is_lost and isinstance(failure, Denied | Unavailable):
                 raise failure
             if status < 400 and is_write and repository is not None:
                 self._models.changed(repository, request.client)

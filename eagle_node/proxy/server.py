@@ -116,6 +116,9 @@ class Mirror(Protocol):
     def render(self, error: EagleError) -> tuple[int, dict[str, str], bytes]:
         """Status, headers and body of an error, as these clients expect them."""
 
+    def ignores_status(self, request: web.BaseRequest) -> bool:
+        """Whether the client would take the complete body of an error for a file."""
+
     async def aclose(self) -> None:
         """End its tasks, after the last request."""
 
@@ -243,7 +246,8 @@ class Proxy:
             has_hub_path = _is_below(request.path, self._hub.path)
             is_hub_client = kind == "hub" or has_hub_path or _lacks_hub_path(request.raw_path)
             render = self._hub.render if is_hub_client else oci_error
-            response = _error_response(request, render(error), request_id.get())
+            is_cut = is_hub_client and self._hub.ignores_status(request)
+            response = _error_response(request, render(error), request_id.get(), is_cut=is_cut)
             status = response.status
             log.info("%s %s: %d %s", request.method, request.path, status, error)
             if status >= 500:
@@ -552,12 +556,21 @@ def _lacks_hub_path(path: str) -> bool:
 
 
 def _error_response(
-    request: web.BaseRequest, rendered: tuple[int, dict[str, str], bytes], identifier: str
+    request: web.BaseRequest,
+    rendered: tuple[int, dict[str, str], bytes],
+    identifier: str,
+    *,
+    is_cut: bool = False,
 ) -> web.Response:
+    """If it ``is_cut``, the connection closes one byte before the announced end of the body."""
     status, headers, body = rendered
     headers[REQUEST_ID_HEADER] = identifier
     is_head = request.method == hdrs.METH_HEAD
-    return web.Response(status=status, headers=headers, body=None if is_head else body)
+    response = web.Response(status=status, headers=headers, body=None if is_head else body)
+    if is_cut:
+        response.headers[hdrs.CONTENT_LENGTH] = str(len(body) + 1)
+        response.force_close()
+    return response
 
 
 def _local_port(request: web.BaseRequest) -> int:

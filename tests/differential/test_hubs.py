@@ -23,7 +23,7 @@ from tests.differential.builders import (
 from tests.differential.clients import JAVASCRIPT, PYTHON, RUST, RUST_0
 from tests.differential.odd_hub import FORMER_NAME, MODEL, HubHabits, OddHub
 from tests.support import KIB, write
-from tests.support.hub import TOKEN, Repository, serving_hub
+from tests.support.hub import TOKEN, Repository, running_hub, serving_hub
 from tests.support.layers import random_bytes
 from tests.support.model_clients import PYTHONS, sha256_of
 from tests.support.process import run
@@ -136,3 +136,22 @@ async def test_a_hub_client_gets_the_same_through_nodes(
     assert differences(direct, through, site.right) == {}
     if hub.habits.is_understood:
         assert hub.readers_of_files <= {"eagle-node"}
+
+
+@pytest.mark.skipif(not RUST.exists(), reason="make test-clients installs it")
+async def test_hf_hub_caches_no_error_as_a_file_in_an_outage(tmp_path: Path) -> None:
+    """The node has the listing, so the file's HEAD succeeds."""
+    weights = "model.safetensors"
+    async with running_hub() as hub, reader_and_seeder(tmp_path, *hub.flags) as node:
+        hub.commit(MODEL, _FILES)
+        env = {"HF_HOME": str(tmp_path / "hf"), "HF_ENDPOINT": f"{node.proxy_url}/hf"}
+
+        async def download(path: str) -> list[str]:
+            return (await run([str(RUST), MODEL, "main", path], env=env)).stdout.split()
+
+        await download("README.md")
+        hub.status = 503
+        assert (await download(weights))[0] == "error"
+        hub.status = 0
+        _, path = await download(weights)
+        assert Path(path).read_bytes() == _FILES[weights]

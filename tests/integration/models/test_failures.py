@@ -72,6 +72,23 @@ async def test_a_small_file_with_wrong_bytes_is_an_error_status(tmp_path: Path) 
         assert (await ask(here.nodes[1], "main/config.json")).body == FILES["config.json"]
 
 
+@pytest.mark.parametrize("status", [503, 429, 403])
+async def test_a_client_that_ignores_the_status_gets_no_complete_error(
+    tmp_path: Path, status: int
+) -> None:
+    """The status and the message are in the head. `tests.differential` has the real client."""
+    async with mirrors(tmp_path, 1) as here, aiohttp.ClientSession() as session:
+        (node,) = here.nodes
+        assert (await ask(node, "main/README.md")).status == 200
+        here.hub.status = status
+        url = f"{node.proxy_url}/hf/{MODEL}/resolve/main/{WEIGHTS}"
+        async with session.get(url, headers={"User-Agent": "hf-hub/1.0.0"}) as response:
+            assert str(status) in response.headers["X-Error-Message"]
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await response.read()
+        assert (await ask(node, f"main/{WEIGHTS}")).status == response.status
+
+
 @pytest.mark.parametrize("cache", ["1GiB", pytest.param("16MiB", marks=pytest.mark.slow)])
 async def test_a_resumed_file_ends_only_after_its_digest(tmp_path: Path, cache: str) -> None:
     """The wrong byte lies before the range."""
