@@ -154,4 +154,4 @@ async def test_hf_hub_caches_no_error_as_a_file_in_an_outage(tmp_path: Path) -> 
         assert (await download(weights))[0] == "error"
         hub.status = 0
         _, path = await download(weights)
-        assert Path(path).read_bytes() == _FILES[weights]
+        assert sha256_of(Path(path)) == hashlib.sha256(_FILES[weights]).hexdigest()
