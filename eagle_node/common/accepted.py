@@ -137,14 +137,22 @@ def host_of(connection: socket.socket) -> str:
         if connection.family == socket.AF_UNIX:
             return "the owner of this node"
         remote = peer_address(connection.getpeername())
-        local = peer_address(connection.getsockname())
         assert remote is not None
-        assert local is not None
         if not is_loopback(remote.host):
             return remote.host
-        if (user := _user_of(remote, local)) is not None:
+        if (user := loopback_user(connection)) is not None:
             return f"user {user} of this host"
     return "an unknown host"
+
+
+def loopback_user(connection: socket.socket) -> int | None:
+    """The user at the other end of a TCP connection; None unless it is open and on loopback."""
+    with suppress(OSError):
+        remote = peer_address(connection.getpeername())
+        local = peer_address(connection.getsockname())
+        if remote is not None and local is not None and is_loopback(remote.host):
+            return _user_of(remote, local)
+    return None
 
 
 def _user_of(source: Address, target: Address) -> int | None:

@@ -9,6 +9,7 @@ So it sends none, and its 401 says what to do instead.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import Protocol
@@ -18,13 +19,14 @@ from msgspec import Struct
 from multidict import CIMultiDict
 from yarl import URL
 
+from eagle_node.common.accepted import loopback_user
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.response_body import sending
 from eagle_node.proxy.blobs import API_VERSION, client_location, credentials_of
 from eagle_node.proxy.tls_intercept import InterceptedHost
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.endpoints import with_mount_source, with_moved_links
+from eagle_node.registry.endpoints import RegistryEndpoint, with_mount_source, with_moved_links
 from eagle_node.registry.names import READ_METHODS, Route, authority_of, repository_of
 from eagle_node.registry.transport import Reply
 
@@ -51,12 +53,13 @@ class ReverseProxy(Struct, frozen=True):
     async def mirror(self, request: web.BaseRequest, route: Route) -> web.StreamResponse:
         """Forward a mirror request to its registry.
 
-        Raises `Denied` for a 401 that the client cannot answer with a login, and the errors of
-        `RegistryClient.forward`.
+        Raises `Denied` for a 401 that the client cannot answer with a login, for a write that it
+        may not make, and the errors of `RegistryClient.forward`.
         """
         if route.kind == "ping":
             return web.json_response({}, headers=API_VERSION)
         registry = route.registry
+        _check_write(request, self.registry_client.endpoints.of(registry))
         query = request.rel_url.raw_query_string
         if route.kind == "upload":
             query = with_mount_source(query, partial(repository_of, registry))
@@ -92,8 +95,11 @@ class ReverseProxy(Struct, frozen=True):
         """Forward a request to ``url``, and ``rewrite`` the headers of the response.
 
         ``on_status`` is called before the client has the response, and may raise instead. ``read``
-        is the request's body, if the caller has read it. Raises `Unavailable`.
+        is the body of a read by POST. Raises `Unavailable`, or `Denied` for a write that the client
+        may not make.
         """
+        if read is None:
+            _check_write(request, self.registry_client.endpoints.at(url))
         body = await _body(request) if read is None else read
         async with (
             sending(request, authority_of(url), _BUFFER_BYTES),
@@ -160,6 +166,20 @@ def with_login_hint(denial: Denied, request: web.BaseRequest, route: Route) -> D
         code="UNAUTHORIZED",
         challenge=f'Bearer error="invalid_token", error_description="{hint}"',
     )
+
+
+def _check_write(request: web.BaseRequest, endpoint: RegistryEndpoint) -> None:
+    """Only those who can read the key of this node's client certificate may write with it."""
+    if request.method in READ_METHODS or endpoint.config.client_cert_file is None:
+        return
+    connection = request.get_extra_info("socket")
+    if connection is None or loopback_user(connection) not in (0, os.geteuid()):
+        raise Denied(
+            f"this node has a client certificate for {endpoint.name}, so only root on its host may "
+            "write there through it; send the request to the registry itself",
+            status=403,
+            code="DENIED",
+        )
 
 
 def _cannot_log_in(request: web.BaseRequest, route: Route) -> bool:

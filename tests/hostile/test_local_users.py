@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import ssl
 import stat
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -18,10 +19,13 @@ from eagle_node.api.routes import PUBLIC_PATHS, ROUTES, SOCKET_FILE, SUMMARY_PAT
 from eagle_node.common.local_sockets import UNPRIVILEGED_PORTS
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
+from tests.integration.registry.builders import server_context
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support import KIB, http, netns, write
+from tests.support.certificates import issue, trusted_ca
 from tests.support.images import files_image, push
-from tests.support.node import EAGLE_NODE, cluster_key
+from tests.support.node import EAGLE_NODE, cluster_key, eagle_node
+from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, Process, run, running
 from tests.support.site import site
 from tests.support.users import NOBODY, OTHER, as_user, public_directory
@@ -320,3 +324,32 @@ async def test_a_token_opens_the_default_port(tmp_path: Path) -> None:
                 "POST", f"{API}/v1/settings", json=SETTING, headers=headers, namespace=namespace
             )
             assert answer.status == status
+
+
+async def test_only_root_writes_with_the_nodes_client_certificate(tmp_path: Path) -> None:
+    """By the mirror and by the HTTPS proxy. Every user may read with it."""
+    tls = issue(tmp_path)
+    context = server_context(tls)
+    context.load_verify_locations(tls.authority)
+    context.verify_mode = ssl.CERT_REQUIRED
+    async with scripted_origin(tls=context) as origin:
+        origin.add_manifest("1", b"{}")
+        table = (
+            f'[[registry]]\nname = "{REGISTRY}"\nurl = "{origin.url}"\n'
+            f'ca-file = "{tls.authority}"\nclient-cert-file = "{tls.certificate}"\n'
+            f'client-key-file = "{tls.key}"\n'
+        )
+        config = write(tmp_path / "config.toml", table)
+        await trusted_ca(config, tmp_path / "node" / "data")
+        async with eagle_node(tmp_path / "node", f"--config={config}") as node:
+            mirrored = [f"{node.proxy_url}/v2/{REGISTRY}/team/app/manifests/1"]
+            proxied = ["-k", f"-x{node.proxy_url}", f"https://{REGISTRY}/v2/team/app/manifests/1"]
+            for target in (mirrored, proxied):
+                for user, method, status in (
+                    (NOBODY, "GET", "200"),
+                    (NOBODY, "DELETE", "403"),
+                    (0, "DELETE", "200"),
+                ):
+                    curl = ["curl", "-so", "/dev/null", "-w", "%{http_code}", "-X", method, *target]
+                    assert (await run(as_user(user, *curl))).stdout == status
+        assert origin.methods.count("DELETE") == 2
