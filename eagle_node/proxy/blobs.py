@@ -37,6 +37,7 @@ from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials, client_credentials
 from eagle_node.registry.names import BlobRef, oci_error
+from eagle_node.registry.redirects import ALLOW_PLAIN_STORAGE, Downgrade
 
 log = logging.getLogger(__name__)
 API_VERSION = {"Docker-Distribution-Api-Version": "registry/2.0"}
@@ -109,7 +110,10 @@ class BlobHandler(Struct, frozen=True):
                         return await self._send(request, blob, credentials, reader, progress)
             except Unverifiable as error:
                 log.info("%s; forwarding the request to the registry", error)
-                return progress.forwarded(await forward())
+            except Downgrade:  # podman does not fall back once it has the manifest
+                why = "its registry redirects to storage without TLS"
+                self.pulls.not_shared(str(blob.repository), why, ALLOW_PLAIN_STORAGE)
+            return progress.forwarded(await forward())
 
     async def _send(
         self,

@@ -14,7 +14,11 @@ from eagle_node.registry.names import authority_of
 
 MAX_REDIRECTS = 10
 """As in containerd."""
-_STORAGE_HINT = "to allow it: plain-http-storage = true in the [[registry]] table"
+ALLOW_PLAIN_STORAGE = "set plain-http-storage = true in its [[registry]] table"
+
+
+class Downgrade(Unavailable):
+    """A server with TLS leads to plain HTTP. A client may follow that itself."""
 
 
 def next_url(seen: Sequence[URL], location: str, may_leave_tls: bool = False) -> URL:
@@ -32,7 +36,9 @@ def next_url(seen: Sequence[URL], location: str, may_leave_tls: bool = False) ->
         if "%" in (target.raw_host or "") and ":" not in (target.raw_host or ""):
             raise ValueError
         target = target.with_user(None) if target.raw_user is not None else target
-        check_redirect(target if may_leave_tls else current, target, _STORAGE_HINT)
+        check_redirect(
+            target if may_leave_tls else current, target, f"to allow it, {ALLOW_PLAIN_STORAGE}"
+        )
     except ValueError:
         raise Unavailable(f"{authority_of(current)} redirects to no usable URL") from None
     # Query and user are left out: they may contain secrets.
@@ -52,7 +58,7 @@ def check_redirect(source: URL, target: URL, remedy: str = "refused") -> None:
     if target.scheme not in ("http", "https") or not target.host:
         raise Unavailable(f"{authority_of(source)} leads to a URL that is not HTTP; refused")
     if (source.scheme, target.scheme) == ("https", "http"):
-        raise Unavailable(
+        raise Downgrade(
             f"{authority_of(source)} leads from https to plain http at {authority_of(target)}; "
             f"{remedy}"
         )

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.registry.builders import server_context
 from tests.support import KIB, MIB, ROOT, http, write
+from tests.support.certificates import issue
 from tests.support.clients import CLIENTS, Route, containerd, dockerd, skopeo
 from tests.support.clients.registries_conf import write_policy, write_registries_conf
 from tests.support.clients.route import OFFLINE, short_directory
@@ -29,8 +31,8 @@ from tests.support.images import (
     random_image,
     runnable_image,
 )
-from tests.support.node import EAGLE_NODE, cluster_key
-from tests.support.origin import NAME, Behaviour
+from tests.support.node import EAGLE_NODE, cluster_key, problems
+from tests.support.origin import NAME, Behaviour, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, traffic
 from tests.support.registry import docker_registry
@@ -193,6 +195,37 @@ async def test_pull_from_mirror_selects_the_references_that_the_node_sees(tmp_pa
             await client.pull(REFERENCE if by == "tag" else f"{NAME}/{REPOSITORY}@{image.digest}")
             is_asked = (await traffic(node))["served_bytes"] > before
             assert is_asked == (kind in ("all", f"{by}-only")), (kind, by)
+
+
+async def test_skopeo_follows_a_redirect_to_plain_storage_that_the_node_refuses(
+    tmp_path: Path,
+) -> None:
+    """It does not fall back after the manifest. The node says how to share such images."""
+    image = files_image(tmp_path / "image", [MIB])
+    tls = issue(tmp_path)
+    async with scripted_origin(tls=server_context(tls)) as origin, scripted_site(tmp_path) as here:
+        storage = here.registry
+        origin.add_manifest("latest", image.content(image.manifest).read_bytes())
+        for blob in image.blobs:
+            origin.always(
+                storage.add(image.content(blob).read_bytes()), Behaviour(redirect=storage.url)
+            )
+        table = (
+            f'[[registry]]\nname = "r.test"\nurl = "{origin.url}"\nca-file = "{tls.authority}"\n'
+        )
+        flags = (
+            f"--config={write(tmp_path / 'config.toml', table)}",
+            *cluster_key(tmp_path / "key"),
+        )
+        here.flags = flags
+        seeder = await here.node("seeder")
+        node = await here.node("node", *seeder.pins)
+        route = Route(name="r.test", mirror=node.proxy_address, origin=origin.host)
+        client = await here.enter(skopeo(tmp_path / "skopeo", route))
+        assert await client.pull(f"r.test/{REPOSITORY}:latest") == image.digest
+        (problem,) = problems(await node.status())
+    assert f"r.test/{REPOSITORY} is not shared" in problem["text"]
+    assert "plain-http-storage = true" in problem["remedy"]
 
 
 STORAGE = """\
