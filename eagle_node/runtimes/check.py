@@ -235,12 +235,18 @@ class _RuntimeCheck:
         if runtime is Runtime.DOCKER and self._installed and is_outdated:
             text = f"{docker.HUB_HOSTS} is missing or outdated, and Docker 28 and later need it"
             yield warning(runtime, text, f"{self._install} --registry {docker.HUB}")
+        is_podman = Runtime.PODMAN in runtime.sharing_files
+        overridden = registries_conf.overridden(self._files, self._mirror.url) if is_podman else []
+        for name in overridden:
+            text = f"its mirror for {name} overrides a later setting, such as blocked or location"
+            yield error(runtime, text, self._install)
         for note in self._plan.notes:
+            if any(note.startswith(f"pulls from {name} do not") for name in overridden):
+                continue  # that is true only after the next install
             # The node itself is asked later, and `_check_bypasses` covers Docker's HTTPS proxy.
             if ":" in note and CONFIG not in note and "--https-proxy" not in note:
                 text, _, remedy = note.partition("; ")
                 yield warning(runtime, text, remedy or by_default)
-        is_podman = Runtime.PODMAN in runtime.sharing_files
         if is_podman and registries_conf.binds_apptainer(self._files, self._mirror.url):
             text = "apptainer cannot pull without the node: it takes only the first mirror"
             yield warning(runtime, text, self._install)
@@ -261,7 +267,12 @@ class _RuntimeCheck:
             if self._mirrored and not self._installed:
                 used.append(docker.HUB)
         named = {each.remedy.rpartition("--registry ")[2] for each in findings}
+        is_podman = Runtime.PODMAN in runtime.sharing_files
         for name in dict.fromkeys(used):
+            if is_podman and registries_conf.breaks_port(self._files, self._mirror.url, name):
+                text = f"pulls from {name} fail: the mirror of its host counts for that port too"
+                yield error(runtime, text, f"{self._install} --registry {name}")
+                continue
             is_explained = any(x.text.startswith(f"pulls from {name} do not") for x in findings)
             if name in named or is_explained or is_host_local(name) or self._is_mirrored(name):
                 continue

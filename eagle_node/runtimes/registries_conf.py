@@ -70,10 +70,14 @@ class _RegistryTable(Struct, frozen=True):
     """Their locations."""
     document: Document
 
+    def has_node(self, url: str) -> bool:
+        """Whether the node at ``url`` is one of its mirrors, with any path."""
+        return any(is_own_node(f"http://{each}", url) for each in self.mirrors)
+
     def forbids_node(self, url: str) -> bool:
         """Whether the registry is blocked, and the node at ``url`` is not a mirror of it."""
-        has_node = _location_at_node(url, self.location) in self.mirrors
-        return bool(self.document.get("blocked")) and not has_node
+        is_served = _location_at_node(url, self.location) in self.mirrors
+        return bool(self.document.get("blocked")) and not is_served
 
     def substitute(self, url: str) -> Document:
         """The mirror that the node serves in place of a blocked registry; empty if none."""
@@ -106,7 +110,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
     tables = _effective_tables(after)
     others = _tables_of_other_users(files)
     signed = signatures.Signatures(files)
-    at_node: dict[str, str] = {}
+    at_node: list[tuple[str, str]] = []
     ours = []
     plan = InstallPlan()
     spares_apptainer = _has_apptainer(files)
@@ -135,7 +139,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             ours += _mirror_lines(added)
         elif _location_at_node(mirror.url, location) not in table.mirrors:
             after[table.path] = _with_mirror(after[table.path] or b"", table, added)
-        at_node |= dict.fromkeys(sources, _location_at_node(mirror.url, location))
+        at_node += [(each, _location_at_node(mirror.url, location)) for each in sources]
         host = location.partition("/")[0]
         is_insecure = bool(substitute.get("insecure"))
         plan.upstreams.append(_upstream(files, host, mirror.url, is_insecure=is_insecure))
@@ -196,9 +200,11 @@ def _why_no_mirror(
             f"a table for it would hide that for other users in {hidden.path}; to change that, "
             f"give {name} a table in {_SYSTEM}/{dirname(_ROOTFUL)}, and run this again"
         )
-    if not (prefixes := [each for each in tables if _matches(each, name)]):
+    location = tables[name].served_location(url) if name in tables else name
+    if re.match(r"(?!localhost:)[^./\[]+:[0-9]+(/|\Z)", location):
+        return f"{location} has no dot in its host name, so it cannot be named in a mirror's path"
+    if (table := _table_of(name, tables)) is None:
         return ""
-    table = tables.get(name) or tables[max(prefixes, key=len)]
     if table.forbids_node(url) and not table.substitute(url):
         return f"{table.path} blocks that registry, and the node would reach it"
     has_settings = table.mirrors or table.document.get("insecure") or table.location != table.prefix
@@ -208,25 +214,79 @@ def _why_no_mirror(
             f"give {name} a table with these settings, and run: eagle-node mirror install "
             f"--registry {name}"
         )
+    if blocked := next(_blocks_of_sources(table, tables, url), None):
+        return f"{blocked.path} blocks its source {blocked.prefix}, and the node would reach that"
     return ""
 
 
+def _blocks_of_sources(
+    table: _RegistryTable, tables: Mapping[str, _RegistryTable], url: str
+) -> Iterator[_RegistryTable]:
+    """The other tables that block a location or mirror of ``table``, or a part of it.
+
+    Clients look for a block by an image's name at its source. That name differs at the node.
+    """
+    for source in table.sources(url):
+        if source != table.prefix:
+            below = (each for each in tables.values() if each.prefix.startswith(f"{source}/"))
+            for each in (_table_of(source, tables), *below):
+                if each is not None and each is not table and each.document.get("blocked"):
+                    yield each
+
+
+def _table_of(name: str, tables: Mapping[str, _RegistryTable]) -> _RegistryTable | None:
+    prefixes = (each for each in tables if _matches(each, name))
+    return tables.get(name) or tables.get(max(prefixes, key=len, default=name))
+
+
 def _matches(prefix: str, name: str) -> bool:
+    """In containers/image 5.42, a prefix without a port matches all ports of its host."""
     if prefix.startswith("*."):
         return re.split("[:/]", name)[0].endswith(prefix[1:])
-    return f"{name}/".startswith(f"{prefix}/")
+    return f"{name}/".startswith((f"{prefix}/", f"{prefix}:"))
+
+
+def overridden(files: HostFiles, url: str) -> list[str]:
+    """The prefixes whose mirror at ``url`` defeats a setting that was made after `install`.
+
+    Raises `MirrorError`.
+    """
+    theirs = _effective_tables({x: toml_blocks.original(files, x) for x in _in_order(files)})
+    others = _tables_of_other_users(files)
+    found = []
+    for name, current in _current_tables(files).items():
+        table = theirs.get(name)
+        if not current.has_node(url) or (table is not None and table.has_node(url)):
+            continue
+        is_current = table is None or (
+            table.path == current.path
+            and _location_at_node(url, table.served_location(url)) in current.mirrors
+        )
+        if not is_current or _why_no_mirror(name, theirs, others, url):
+            found.append(name)
+    return found
+
+
+def breaks_port(files: HostFiles, url: str, registry: str) -> bool:
+    """Whether all pulls from ``registry`` fail, because its host has the mirror at ``url``.
+
+    Clients append the port to the mirror's path, which is then no valid name. Raises `MirrorError`.
+    """
+    table = _table_of(registry, _current_tables(files))
+    return table is not None and registry.startswith(f"{table.prefix}:") and table.has_node(url)
 
 
 def hides_signatures(files: HostFiles, url: str) -> bool:
     """Whether clients miss signatures through the node at ``url``. Raises `MirrorError`."""
     signed = signatures.Signatures(files)
     tables = _current_tables(files)
-    at_node: dict[str, str] = {}
+    at_node: list[tuple[str, str]] = []
     for name in mirrored(files, url, Runtime.PODMAN):
         sources = tables[name].sources(url)
         if signed.why_no_mirror(name, sources):
             return True
-        at_node |= dict.fromkeys(sources, _location_at_node(url, tables[name].served_location(url)))
+        served = _location_at_node(url, tables[name].served_location(url))
+        at_node += [(each, served) for each in sources]
     change = signed.change(at_node, Runtime.PODMAN)
     return change.after not in (None, change.current)
 
@@ -349,10 +409,10 @@ def _adopt_mirrors(files: HostFiles, table: _RegistryTable, url: str, plan: Inst
 def _location_at_node(url: str, location: str) -> str:
     """Where the node at ``url`` serves what is at ``location``.
 
-    No element of an image's name may hold a colon (containers/image refuses the whole pull then),
-    so ``host:port`` is ``host__port`` in the node's paths.
+    No element of an image's path may hold a colon or a capital (containers/image refuses the whole
+    pull then), so ``Host:port`` is ``host__port`` in the node's paths.
     """
-    path = re.sub(r"([^:/\[\]]+):(\d+)(?=/|\Z)", r"\1__\2", location, count=1)
+    path = re.sub(r"([^:/\[\]]+):(\d+)(?=/|\Z)", r"\1__\2", location.lower(), count=1)
     return f"{url.partition('://')[2]}/{path}"
 
 

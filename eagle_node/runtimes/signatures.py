@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from eagle_node.runtimes import toml_blocks
@@ -25,6 +25,8 @@ _POLICIES = ("/etc/containers/policy.json", "/usr/share/containers/policy.json")
 _ATTACHMENTS = "use-sigstore-attachments"
 _LOOKASIDE = ("lookaside", "sigstore")
 """The key, and its former name."""
+_STOCK_STORE = "file:///var/lib/containers/sigstore"
+"""Distributions name it as the default, whether or not it is used."""
 
 
 class Signatures:
@@ -34,8 +36,12 @@ class Signatures:
         self._files = files
         self._scopes: dict[str, Document] = {}
         """The settings of ``registries.d``, by the names of the images that they are for."""
+        self._has_default_store = False
         for path in files.glob(*_FILES):
-            scopes = table(_parse(toml_blocks.original(files, path), path), "docker")
+            document = _parse(toml_blocks.original(files, path), path)
+            stores = map(table(document, "default-docker").get, _LOOKASIDE)
+            self._has_default_store |= any(each and each != _STOCK_STORE for each in stores)
+            scopes = table(document, "docker")
             for scope in scopes:
                 self._scopes.setdefault(str(scope), table(scopes, scope))
         self._policy: Document = {}
@@ -50,17 +56,22 @@ class Signatures:
         stored = [x for x, settings in self._scopes.items() if any(map(settings.get, _LOOKASIDE))]
         scopes = [x for x in stored if any(_overlaps(x, each) for each in locations)]
         scopes += self._signed_by_gpg(name)
+        if self._has_default_store:
+            scopes.append("all registries (default-docker)")
         if not scopes:
             return ""
         return f"the signatures of {scopes[0]} are in a lookaside store, which no mirror can use"
 
-    def change(self, at_node: Mapping[str, str], runtime: Runtime) -> Change:
-        """The change of `OURS`. ``at_node`` has the node's name for each location of its images."""
+    def change(self, at_node: Sequence[tuple[str, str]], runtime: Runtime) -> Change:
+        """The change of `OURS`. ``at_node`` has each location of images, with the node's name.
+
+        Several registries may have the same mirror, so a location may have several names.
+        """
         settings: dict[str, bool] = {}
         for scope in sorted(self._scopes, key=_precedence):
             if not isinstance(is_on := self._scopes[scope].get(_ATTACHMENTS), bool):
                 continue
-            for location, name in at_node.items():
+            for location, name in at_node:
                 if _contains(location, scope):
                     settings[name + scope.removeprefix(location)] = is_on
                 elif _contains(scope, location):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 import tomllib
 from functools import partial
+from pathlib import Path
 
 import pytest
 
-from eagle_node.runtimes.registries_conf import OURS
-from eagle_node.runtimes.system_files import MirrorError, Runtime
-from tests.unit.runtimes.files import plan_for, written
+from eagle_node.runtimes.check import check
+from eagle_node.runtimes.registries_conf import OURS, overridden
+from eagle_node.runtimes.system_files import DEFAULT_PROXY, HostFiles, Mirror, MirrorError, Runtime
+from tests.unit.runtimes.files import installed, plan_for, write, written
 
 ETC = "/etc/containers/registries"
 VENDOR = "/usr/share/containers/registries"
@@ -186,3 +188,88 @@ def test_a_blocked_registry_keeps_the_node_that_the_operator_has_given_it() -> N
     plan = planned({MAIN: f"{HUB}blocked = true\n{''.join(mirrors)}"}, "docker.io")
     assert written(plan) == {}
     assert [x.url for each in plan.upstreams for x in each.mirrors] == ["https://c.test"]
+
+
+def table(prefix: str, *lines: str) -> str:
+    return "\n".join(["[[registry]]", f'prefix = "{prefix}"', *lines, ""])
+
+
+BLOCKED = "blocked = true"
+AT_CACHE = 'location = "cache.example/hub"'
+CACHE_AS_MIRROR = f"[[registry.mirror]]\n{AT_CACHE}"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "has_mirror"),
+    [
+        ("r.test", table("r.test", AT_CACHE) + table("cache.example/hub/x", BLOCKED), False),
+        ("r.test", table("r.test", AT_CACHE) + table("*.example", BLOCKED), False),
+        ("r.test", table("r.test", AT_CACHE) + table("cache.example/other", BLOCKED), True),
+        (
+            "r.test",
+            table("r.test", AT_CACHE) + table("*.example", BLOCKED) + table("cache.example"),
+            True,
+        ),
+        ("r.test", table("r.test", BLOCKED, CACHE_AS_MIRROR), True),
+        (
+            "r.test",
+            table("r.test", BLOCKED, CACHE_AS_MIRROR) + table("cache.example/hub/x", BLOCKED),
+            False,
+        ),
+        ("r.test", table("r.test") + table("r.test/x", BLOCKED), True),
+        ("r.test:5050", table("r.test", BLOCKED), False),
+    ],
+)
+def test_no_mirror_lifts_a_block(name: str, text: str, has_mirror: bool) -> None:
+    """Clients look for one by the name at the source, and take a host for all its ports."""
+    plan = planned({MAIN: text}, name)
+    assert bool(written(plan)) == has_mirror
+    assert any(f"pulls from {name} do not use" in each for each in plan.notes) != has_mirror
+
+
+def test_a_host_with_capitals_has_a_valid_name_at_the_node() -> None:
+    after = written(planned({MAIN: table("r.test", 'location = "Cache.example/hub"')}, "r.test"))
+    assert f'"{NODE}/cache.example/hub"' in after[MAIN]
+
+
+@pytest.mark.parametrize(("name", "has_mirror"), [("r:5000", False), ("localhost:5000", True)])
+def test_a_host_without_a_dot_gets_no_mirror(name: str, has_mirror: bool) -> None:
+    """The node would take its name for a namespace, and send it to Docker Hub."""
+    assert bool(written(planned({}, name))) == has_mirror
+
+
+@pytest.mark.parametrize(
+    ("before", "old", "new", "is_overridden"),
+    [
+        ("#\n", "#", "# A comment", False),
+        ("#\n", "#", table("r.test", BLOCKED), True),
+        ("#\n", "#", table("r.test", AT_CACHE), True),
+        ("#\n", "#", table("*.test", BLOCKED), True),
+        (table("r.test"), "prefix", "insecure = true\nprefix", False),
+        (table("r.test"), "prefix", f"{BLOCKED}\nprefix", True),
+        (table("r.test"), "prefix", f"{AT_CACHE}\nprefix", True),
+    ],
+)
+async def test_check_fails_while_a_mirror_overrides_a_later_setting(
+    tmp_path: Path, before: str, old: str, new: str, is_overridden: bool
+) -> None:
+    main = write(tmp_path, MAIN, before)
+    installed(tmp_path, "r.test")
+    main.write_text(main.read_text().replace(old, new, 1))
+    found = await check(HostFiles(tmp_path), [Runtime.PODMAN], Mirror(), {})
+    texts = [each.text for each in found if "r.test" in each.text]
+    assert ["overrides a later setting" in each for each in texts] == [True] * is_overridden
+    installed(tmp_path, "r.test")
+    assert not overridden(HostFiles(tmp_path), DEFAULT_PROXY)
+
+
+async def test_check_names_a_port_that_the_mirror_of_its_host_breaks(tmp_path: Path) -> None:
+    async def errors() -> list[str]:
+        mirror = Mirror(registries=("r.test:5050",))
+        found = await check(HostFiles(tmp_path), [Runtime.PODMAN], mirror, {})
+        return [each.remedy for each in found if "r.test:5050 fail" in each.text]
+
+    installed(tmp_path, "r.test")
+    assert await errors() == ["eagle-node mirror install --runtime podman --registry r.test:5050"]
+    installed(tmp_path, "r.test:5050")
+    assert not await errors()

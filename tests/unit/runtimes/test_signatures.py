@@ -51,6 +51,8 @@ def test_the_setting_for_attachments_is_repeated_for_the_nodes_names(
         (SITE, {"docker": {"*.test": {"sigstore": "https://s.test"}}}, False),
         (SITE, {"docker": {"r.test": {"lookaside-staging": "file:///s"}}}, True),
         (SITE, {"docker": {"q.test": {"lookaside": "https://s.test"}}}, True),
+        (SITE, {"default-docker": {"lookaside": "https://s.test"}}, False),
+        (SITE, {"default-docker": {"sigstore": "file:///var/lib/containers/sigstore"}}, True),
         (POLICY, {"default": GPG}, False),
         (POLICY, {"default": GPG, "transports": {"docker": {"r.test": ANYTHING}}}, True),
         (POLICY, {"default": ANYTHING, "transports": {"docker": {"r.test/a": GPG}}}, False),
@@ -65,11 +67,13 @@ def test_a_registry_with_signatures_in_a_lookaside_store_gets_no_mirror(
     assert any("lookaside store" in note for note in plan.notes) != has_mirror
 
 
-def test_the_setting_of_a_sites_mirror_counts_too() -> None:
-    table = '[[registry]]\nlocation = "r.test"\n[[registry.mirror]]\nlocation = "m.test/r"\n'
-    contents = {"/etc/containers/registries.conf": table, SITE: with_attachments({"m.test": True})}
-    found = yaml.safe_load(written(plan_for(Runtime.PODMAN, contents, "r.test"))[OURS])
-    assert found == {"docker": {f"{NODE}/r.test": {ATTACHMENTS: True}}}
+def test_the_setting_of_a_sites_mirror_counts_for_each_of_its_registries() -> None:
+    names = ("q.test", "r.test")
+    table = '[[registry]]\nlocation = "{}"\n[[registry.mirror]]\nlocation = "m.test/r"\n'
+    tables = "".join(map(table.format, names))
+    contents = {"/etc/containers/registries.conf": tables, SITE: with_attachments({"m.test": True})}
+    found = yaml.safe_load(written(plan_for(Runtime.PODMAN, contents, *names))[OURS])
+    assert found == {"docker": {f"{NODE}/{each}": {ATTACHMENTS: True} for each in names}}
 
 
 @pytest.mark.parametrize("end", ["\t# why", "\n---\n"])
