@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, cast
 
-from lightkube import AsyncClient
+from lightkube import ApiError, AsyncClient
 from lightkube.resources.apps_v1 import DaemonSet
 from lightkube.resources.core_v1 import Pod
+from lightkube.types import PatchType
 
 from eagle_node.common.check_image import REPOSITORY
 from eagle_node.common.errors import Finding, Unavailable, error, ok
@@ -120,22 +122,40 @@ async def uninstall(client: AsyncClient, daemon_set: str, timeout_s: float) -> N
 
     It does nothing unless Helm has installed the DaemonSet: kubectl starts hooks at once.
     """
-    found = await client.get(DaemonSet, daemon_set)
+    try:
+        found = await client.get(DaemonSet, daemon_set)
+    except ApiError as failure:
+        if failure.status.code != HTTPStatus.NOT_FOUND:
+            raise
+        print(f"there is no DaemonSet {daemon_set}, so no pod can restore a host")
+        return
     if _HELM_RELEASE not in ((found.metadata and found.metadata.annotations) or {}):
         print(f"Helm has not installed {daemon_set}, so this is no uninstall; nothing is changed")
         return
-    document: dict[str, Any] = found.to_dict()
-    containers = document["spec"]["template"]["spec"]["initContainers"]
-    installing = next(each["args"] for each in containers if each["name"] == "mirror")
-    arguments = ["mirror", "uninstall"]
-    for flag in ("--root", "--runtime"):
-        arguments += [flag, installing[installing.index(flag) + 1]]
     spec = {
         "minReadySeconds": 0,
         "updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "100%"}},
-        "template": {"spec": {"initContainers": [{"name": "mirror", "args": arguments}]}},
+        "template": {"spec": _restoring(found.to_dict()["spec"]["template"]["spec"])},
     }
-    await client.patch(DaemonSet, daemon_set, {"spec": spec})
+    await client.patch(DaemonSet, daemon_set, {"spec": spec}, patch_type=PatchType.MERGE)
     if missing := await wait_for_rollout(client, daemon_set, timeout_s):
         raise Unavailable(f"{missing}; to leave their files as they are: helm uninstall --no-hooks")
     print("the configuration of all hosts is restored")
+
+
+def _restoring(pod: Mapping[str, Any]) -> dict[str, Any]:
+    """The containers and volumes of a pod that only restores its host.
+
+    It has no node, so it becomes ready even if the release's configuration is invalid.
+    """
+    mirror = next(each for each in pod["initContainers"] if each["name"] == "mirror")
+    arguments = ["mirror", "uninstall"]
+    for flag in ("--root", "--runtime"):
+        arguments += [flag, mirror["args"][mirror["args"].index(flag) + 1]]
+    mounted = {each["name"] for each in mirror["volumeMounts"]}
+    idle = {"name": "eagle-node", "args": ["kubernetes", "idle"], "volumeMounts": []}
+    return {
+        "initContainers": [mirror | {"args": arguments}],
+        "containers": [mirror | idle],
+        "volumes": [each for each in pod["volumes"] if each["name"] in mounted],
+    }

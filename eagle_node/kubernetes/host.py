@@ -65,7 +65,9 @@ async def prepare(
     if root is not None:
         certificates = system_certificates([HostFiles(), HostFiles(root)])
         write_atomically(directory / CA_FILE, b"\n".join([*certificates, b""]))
-        print(f"{len(certificates)} CA certificates of the image and the host are trusted")
+        print(f"{len(certificates)} CA certificates are trusted")
+        if next(_certificates_of(HostFiles(root)), None) is None:
+            print("the host has none in /etc: give a private registry its ca-file in config")
     added = {name: value for name, value in options.items() if value and name not in given}
     for name, value in added.items():
         print(f"{name} = {value}")
@@ -157,11 +159,13 @@ async def report(agent: Agent, node: ApiClient) -> bool:
     conditions = []
     if agent.socket:
         conditions.append(await _test_mirror(agent))
-    if agent.host:
-        await _save_labels(agent.host, agent.directory)
-    conditions += node_conditions(await node.status())
-    if agent.pod:
-        await _set_conditions(agent.pod, conditions)
+    try:
+        if agent.host:
+            await _save_labels(agent.host, agent.directory)
+        conditions += node_conditions(await node.status())
+    finally:  # the test of the mirror has a result without the node
+        if agent.pod:
+            await _set_conditions(agent.pod, conditions)
     return all(each.is_true for each in conditions)
 
 

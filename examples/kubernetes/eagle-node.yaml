@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart c9f10e02f7be27bcf0960bc306551e66a863890398e85bc86cb702b5e3b3da9c.
+# `make chart` makes this file of the Helm chart d165ea7fce09c9381e46e7567918e1be0df3de8e28f7288238553f85f5f3ff55.
 ---
 # Only the containers prepare and agent get its token. The node does not use the Kubernetes API.
 apiVersion: v1
@@ -128,7 +128,7 @@ spec:
       nodeSelector:
         kubernetes.io/os: linux
       securityContext:
-        # The host's files belong to root. Only the node has a capability.
+        # The host's files belong to root.
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
@@ -169,7 +169,8 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            # A file that it replaces keeps its owner, group and mode.
+            capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}
           args: ["mirror","install","--root","/host","--runtime","containerd"]
           resources:
             limits:
@@ -178,6 +179,8 @@ spec:
               cpu: 100m
               memory: 128Mi
           volumeMounts:
+            # The runtime's settings name other files, such as those in /etc/docker/certs.d.
+            - {name: etc, mountPath: /host/etc, readOnly: true}
             - {name: runtime, mountPath: /host/etc/containerd}
             - {name: copies, mountPath: /host/etc/eagle-node}
             - {name: tmp, mountPath: /tmp}

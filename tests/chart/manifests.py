@@ -37,6 +37,9 @@ def config_schema() -> Document:
     properties = {name: _schema_of(option) for name, option in OPTIONS.items()}
     properties["registry"] = {"type": "array", "items": {"required": ["name"]}}
     del properties["keep"]  # it is a value of its own
+    del properties["advertise"]  # each pod has its host's address
+    probed = Config().api_address.port
+    properties["api-listen"]["pattern"] = rf"^(127\.0\.0\.1|0\.0\.0\.0|\[::\])(:{probed})?$"
     return {"type": "object", "additionalProperties": False, "properties": properties}
 
 

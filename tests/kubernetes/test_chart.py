@@ -235,6 +235,24 @@ class TestDefaults:
             passed = await release.helm("test", "--logs")
             assert {*re.findall(r"(host\d) +a pod has pulled its", passed)} == {*FIRST, "host5"}
 
+    async def test_a_host_keeps_its_files_group_and_its_ca_in_dockers_directory(
+        self, release: Release
+    ) -> None:
+        """``install`` shortens ``config_path`` to one directory."""
+        host = release.cluster.hosts["host2"]
+        config = "/etc/containerd/config.toml"
+        await host.run(
+            "mkdir -p /etc/docker/certs.d/other.example; "
+            "cp /etc/ssl/certs/ca-certificates.crt /etc/docker/certs.d/other.example/ca.crt; "
+            f"sed -i 's|/etc/containerd/certs.d|&:/etc/docker/certs.d|' {config}; chgrp 4 {config}"
+        )
+        before = (await release.pods())[host.name]["metadata"]["name"]
+        await release.kubectl("delete", "pod", before)
+        await release.until_ready()
+        assert await host.run(f"stat -c %g {config}") == "4\n"
+        made = await host.run("cat /etc/containerd/certs.d/other.example/hosts.toml")
+        assert "/etc/docker/certs.d/other.example/ca.crt" in made
+
     async def test_the_cache_is_gone_before_the_kubelet_sees_pressure(
         self, release: Release
     ) -> None:
@@ -460,6 +478,32 @@ class TestWaysToInstall:
         await eventually(partial(release.status, "host1"), lambda e: e["containerd"]["blobs"])
         await release.helm("uninstall", "--wait")
 
+    async def test_a_replaced_key_outlives_a_rollback_and_an_uninstall(
+        self, release: Release
+    ) -> None:
+        """The release may also name that Secret as an existing one."""
+        values = {"mirror": {"action": "none"}, "nodeSelector": {"example.com/none": "true"}}
+        await release.helm("install", values=values)
+        replaced = base64.b64encode(base64.b64encode(bytes(32))).decode()
+        patch = json.dumps({"data": {"cluster.key": replaced}})
+        await release.kubectl("patch", "secret", NAME, "--patch", patch)
+        await release.helm("upgrade", values=values | {"clusterKey": {"existingSecret": NAME}})
+        await release.helm("rollback")
+        await release.helm("uninstall")
+        secret = json.loads(await release.kubectl("get", "secret", NAME, "--output=json"))
+        assert secret["data"] == {"cluster.key": replaced}
+
+    async def test_a_release_whose_pods_cannot_start_is_uninstalled(self, release: Release) -> None:
+        """Its pods have run before, on another port."""
+        await release.install({"config": {"peer-port": 15301}, **ALL_AT_ONCE})
+        await release.helm("upgrade", values={"config": {"tag-ttl": "5min0"}, **ALL_AT_ONCE})
+        await release.helm("uninstall", "--wait")
+
+    async def test_a_release_without_its_daemon_set_is_uninstalled(self, release: Release) -> None:
+        with pytest.raises(CommandFailed, match="memory limit"):
+            await release.helm("install", values={"resources": {"limits": {"memory": "100Mi"}}})
+        await release.helm("uninstall", "--wait")
+
     async def test_helm_template_and_kubectl_apply_mirror(self, release: Release) -> None:
         path = release.cluster.directory / "rendered.yaml"
         values = {"clusterKey": {"existingSecret": "key"}, **ALL_AT_ONCE}
@@ -483,6 +527,7 @@ class TestWaysToInstall:
 
 async def _create_key(release: Release, name: str) -> None:
     key = base64.b64encode(bytes(range(32))).decode()
+    await release.kubectl("delete", "secret", name, "--ignore-not-found")
     await release.kubectl("create", "secret", "generic", name, f"--from-literal=cluster.key={key}")
 
 

@@ -7,6 +7,8 @@ import sys
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from eagle_node.kubernetes.host import CA_FILE, CONFIG_FILE, prepare
 from tests.support import write
 from tests.support.certificates import issue
@@ -25,6 +27,17 @@ async def test_the_hosts_certificates_are_found_behind_absolute_links(tmp_path: 
     await prepare(source, tmp_path, host="", root=host, uses_cluster_dns=False)
     trusted = ssl.create_default_context(cafile=tmp_path / CA_FILE).get_ca_certs(binary_form=True)
     assert ssl.PEM_cert_to_DER_cert(authority) in trusted
+
+
+async def test_certificates_that_the_pod_cannot_see_are_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """As on SUSE's systems. The pod has only the host's /etc."""
+    (tmp_path / "host/etc/ssl").mkdir(parents=True)
+    (tmp_path / "host/etc/ssl/certs").symlink_to("/var/lib/ca-certificates/pem")
+    source = write(tmp_path / "source.toml", "")
+    await prepare(source, tmp_path, host="", root=tmp_path / "host", uses_cluster_dns=False)
+    assert "the host has none in /etc" in capsys.readouterr().out
 
 
 async def test_a_key_of_the_configuration_is_not_replaced(tmp_path: Path) -> None:

@@ -105,7 +105,8 @@ def test_containerd_is_configured_and_gets_its_files_back(tmp_path: Path) -> Non
     """The command of the init container writes below its mounts only; uninstall undoes it."""
     (command,) = commands(INIT_CONTAINER)
     assert INIT_CONTAINER["args"] == command
-    mounted = [tmp_path / each["mountPath"].lstrip("/") for each in INIT_CONTAINER["volumeMounts"]]
+    writable = (each for each in INIT_CONTAINER["volumeMounts"] if not each.get("readOnly"))
+    mounted = [tmp_path / each["mountPath"].lstrip("/") for each in writable]
     for path in mounted:
         path.mkdir(parents=True)
     host = tmp_path / "host"
@@ -155,9 +156,10 @@ def test_the_node_has_no_rights() -> None:
     assert {"token", "socket"}.isdisjoint(each["name"] for each in CONTAINER["volumeMounts"])
     assert POD["serviceAccountName"] == DOCUMENTS["ServiceAccount"]["metadata"]["name"]
     assert POD["automountServiceAccountToken"] is False
+    added = {"eagle-node": ["NET_BIND_SERVICE"], "mirror": ["CHOWN", "FOWNER"]}
     for container in (PREPARE, INIT_CONTAINER, CONTAINER, AGENT):
         context = container["securityContext"]
-        added = {"add": ["NET_BIND_SERVICE"]} if container is CONTAINER else {}
-        assert context["capabilities"] == {"drop": ["ALL"], **added}
+        assert context["capabilities"]["drop"] == ["ALL"]
+        assert context["capabilities"].get("add") == added.get(container["name"])
         assert context["readOnlyRootFilesystem"] is True
         assert context["allowPrivilegeEscalation"] is False

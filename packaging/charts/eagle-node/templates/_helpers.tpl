@@ -12,6 +12,10 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{- define "eagle-node.peerPort" -}}
+{{ get .Values.config "peer-port" | default 14301 | int }}
+{{- end }}
+
 {{- /* Arguments of "eagle-node mirror"; takes the action and the root context. */ -}}
 {{- define "eagle-node.mirror" -}}
 {{- $arguments := list "mirror" .action "--root" "/host" "--runtime" .root.Values.mirror.runtime -}}

@@ -9,6 +9,14 @@
 {{- with .Values.preheat.pullSecrets }}
 {{- $_ := set $config "preheat-docker-config" (include "eagle-node.pullSecretFiles" . | fromJsonArray) }}
 {{- end }}
+{{- range $port := list "metrics" "models" }}
+{{- if and (get $.Values $port).enabled (hasKey $.Values.config (print $port "-listen")) }}
+{{- fail (printf "config.%s-listen: %s.enabled sets it; leave out one of the two" $port $port) }}
+{{- end }}
+{{- end }}
+{{- if and (eq .Values.mirror.action "install") (not (hasSuffix ":14302" (get .Values.config "proxy-listen" | default ":14302" | toString))) }}
+{{- fail "config.proxy-listen: keep the port 14302, or set mirror.action=none and configure the runtime yourself" }}
+{{- end }}
 {{- $keep := list }}
 {{- range .Values.keep }}
 {{- $entry := dict "name" .name }}

@@ -7,6 +7,7 @@
 {{- if .nodeSelector }}{{ $followsLabels = true }}{{ end }}
 {{- $pullSecrets = concat $pullSecrets (.pullSecrets | default list) }}
 {{- end }}
+{{- $peerPort := include "eagle-node.peerPort" . }}
 {{- $socket := include "eagle-node.socket" . -}}
 apiVersion: apps/v1
 kind: DaemonSet
@@ -48,7 +49,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       securityContext:
-        # The host's files belong to root. Only the node has a capability.
+        # The host's files belong to root.
         runAsUser: 0
         runAsGroup: 0
         seccompProfile: {type: RuntimeDefault}
@@ -90,11 +91,19 @@ spec:
         {{- if ne .Values.mirror.action "none" }}
         # The configuration persists when the pod stops. Pulls then go to the registries.
         - name: mirror
-          {{- include "eagle-node.container" . | nindent 10 }}
+          image: {{ include "eagle-node.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            # A file that it replaces keeps its owner, group and mode.
+            capabilities: {drop: [ALL], add: [CHOWN, FOWNER]}
           args: {{ include "eagle-node.mirror" (dict "action" .Values.mirror.action "root" .) }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
+            # The runtime's settings name other files, such as those in /etc/docker/certs.d.
+            - {name: etc, mountPath: /host/etc, readOnly: true}
             - {name: runtime, mountPath: /host{{ include "eagle-node.runtimePath" . }}}
             {{- if ne .Values.mirror.runtime "containerd" }}
             - {name: generated, mountPath: /host{{ include "eagle-node.generatedPath" . }}, readOnly: true}
@@ -129,7 +138,7 @@ spec:
             {{- end }}
             {{- if .Values.metrics.enabled }}
             - name: EAGLE_NODE_METRICS_LISTEN
-              value: 0.0.0.0:14305
+              value: "[::]:14305"
             {{- end }}
             {{- if .Values.models.enabled }}
             - name: EAGLE_NODE_MODELS_LISTEN
@@ -145,8 +154,8 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
-            - {name: peer, containerPort: 14301, hostPort: 14301, protocol: TCP}
-            - {name: peer-udp, containerPort: 14301, hostPort: 14301, protocol: UDP}
+            - {name: peer, containerPort: {{ $peerPort }}, hostPort: {{ $peerPort }}, protocol: TCP}
+            - {name: peer-udp, containerPort: {{ $peerPort }}, hostPort: {{ $peerPort }}, protocol: UDP}
             {{- if eq (toString .Values.config.transport) "bittorrent" }}
             - {name: metainfo, containerPort: 14306, hostPort: 14306, protocol: TCP}
             - {name: torrent, containerPort: 14307, hostPort: 14307, protocol: TCP}
@@ -245,7 +254,7 @@ spec:
               - configMap: {name: kube-root-ca.crt}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
         {{- end }}
-        {{- if .Values.hostCertificates }}
+        {{- if or .Values.hostCertificates (ne .Values.mirror.action "none") }}
         - name: etc
           hostPath: {path: /etc, type: Directory}
         {{- end }}

@@ -26,7 +26,8 @@ spec:
 {{- /* helm upgrade: each host pulls the new image while its old node still runs. */}}
 {{- $running := dig "spec" "template" "spec" "containers" list (lookup "apps/v1" "DaemonSet" .Release.Namespace .Release.Name) }}
 {{- if and $running (ne (first $running).image $image) }}
-{{- $name := print .Release.Name "-next-image" }}
+{{- /* The name is a label too: with a release of 53 characters, 10 are left. */}}
+{{- $name := print .Release.Name "-new-image" }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet

@@ -14,11 +14,11 @@ spec:
     {{- include "eagle-node.selector" . | nindent 4 }}
   ports:
     - name: peer
-      port: 14301
+      port: {{ include "eagle-node.peerPort" . }}
       protocol: TCP
     # The port name defines the SRV record that nodes query first.
     - name: eagle-node
-      port: 14301
+      port: {{ include "eagle-node.peerPort" . }}
       protocol: UDP
     {{- if .Values.metrics.enabled }}
     - name: metrics
