@@ -43,6 +43,7 @@ from eagle_node.config.load import (
     parse_value,
     read_file,
     read_layers,
+    with_full_paths,
 )
 from eagle_node.config.shared import (
     FILE_NAME,
@@ -228,14 +229,15 @@ class _Shown(Struct, frozen=True):
 
 def _show(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     """The text is a valid configuration file, but for masked passwords."""
-    layers = files.layers()
+    loaded = files.load()
+    layers = [with_full_paths(each, loaded.data_dir) for each in files.layers()]
     if arguments.cluster:
         layers = [layer for layer in layers if layer.source == CLUSTER]
     names = [_option(arguments.key).name] if arguments.key else list(OPTIONS)
     rows = {name: _shown(OPTIONS[name], layers) for name in names}
     if not (arguments.all or arguments.key):
         rows = {name: row for name, row in rows.items() if row.sources}
-    is_partial = _are_shared_settings_closed(files.load())
+    is_partial = _are_shared_settings_closed(loaded)
     if arguments.json:
         print_json(rows)
         if is_partial:

@@ -183,6 +183,23 @@ def deciding_layers(layers: Sequence[Layer], name: str) -> list[Layer]:
     return setting[max(emptied, default=0) :]
 
 
+def with_full_paths(layer: Layer, data_dir: Path) -> Layer:
+    """The layer as it would be written into a file of another directory."""
+    directory = Path() if layer.text is None else Path(layer.source).parent
+    directory = (data_dir if layer.source == CLUSTER else directory).absolute()
+    in_tables = _MIRROR_KEYS | _KEEP_KEYS
+
+    def full(value: Any, kind: ValueType | None) -> Any:
+        if isinstance(value, list):
+            return [full(each, kind) for each in value]
+        if isinstance(value, dict):
+            return {key: full(each, in_tables.get(key)) for key, each in value.items()}
+        return str(directory / str(kind.parse(str(value)))) if kind is values.PATH else value
+
+    written = {name: full(layer.written[name], OPTIONS[name].kind) for name in layer.values}
+    return structs.replace(layer, written=written)
+
+
 def _merged(name: str, layers: Sequence[Layer]) -> object:
     """An entry of ``keep`` replaces those of its name. Tables of a registry merge key by key."""
     merged = layers[0].values[name]

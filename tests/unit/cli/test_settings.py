@@ -37,7 +37,7 @@ def test_set_writes_a_drop_in_and_show_names_each_source(cli: Cli, file: Path) -
     assert cli("config") == shown
     table = {"name": "r.example", "include": ["team/*"], "exclude": ["a", "b"]}
     assert tomllib.loads(shown) == {
-        "data-dir": "data",
+        "data-dir": str(file.parent / "data"),
         "zone": "b",
         "registry": [table | {"url": "http://r.example:5000"}],
         "keep": ["nginx", "redis"],
@@ -97,6 +97,17 @@ def test_the_hosts_own_value_is_shown_above_the_clusters(cli: Cli, file: Path) -
     write_settings(file.parent / "data", SharedSettings().changed(options=options))
     assert f"# {file}:2; overrides the cluster" in cli("config show cache-size")
     assert tomllib.loads(cli("config show --cluster")) == options
+
+
+def test_the_shown_text_means_the_same_in_another_directory(cli: Cli, file: Path) -> None:
+    """The way back to 0.2.0 makes one file of it."""
+    write(file, f"api-token-file = 'token'\n{OWN}")
+    tables = "[[registry]]\nname = 'r.test'\nca-file = 'ca.pem'\n[[registry.mirror]]\n"
+    tables += "url = 'https://m.test'\nca-file = '/m.pem'\n"
+    tables += "[[keep]]\nname = 'nginx'\ndocker-config = ['a.json']\nselector = {}\n"
+    write(file.parent / "conf.d/a.toml", tables)
+    flat = write(file.parent / "other/flat.toml", cli("config show"))
+    assert load({}, file=str(flat), environment={}) == load({}, file=str(file), environment={})
 
 
 def test_a_password_is_neither_shown_nor_open_to_other_users(cli: Cli, file: Path) -> None:
