@@ -361,6 +361,7 @@ class RegistryClient(RegistryApi):
         check_redirect(endpoint.base, url)
         headers = end_to_end(headers, *_NOT_FORWARDED, "accept-encoding")
         request = RegistryRequest(endpoint, method, url, headers, body, named_by)
+        request = replace(request, is_for_token=url != endpoint.url("/v2/"))
         sent_at = self._clock()
         try:
             reply = await self._waiter.response(request, partial(self._transport.open, request))

@@ -353,6 +353,8 @@ class Transport:
         self._resolver = Resolver(timeout_s=min(DNS_TIMEOUT_S, 0.9 * self.timeout_s))
         self._connections = Connections(self._dial, self.timeout_s)
         self._unreachable = BoundedDict[Address, bool](_MAX_WARNED)
+        self._token_requests: list[RegistryRequest] = []
+        """Those without a response so far."""
 
     async def __aenter__(self) -> Self:
         for named_by, may_reuse in product(NamedBy, (True, False)):
@@ -397,9 +399,23 @@ class Transport:
             claim = await current_budget().requests.take(request.share, size)
             on_failure.enter_context(claim)
             async with claim.cancelling():
-                last, response = await self._follow(request)
+                with self._listing(request):
+                    last, response = await self._follow(request)
             on_failure.pop_all()
         return Reply(self, last, response, request.url, claim)
+
+    def open_token_request(self, registry: str) -> RegistryRequest | None:
+        """The oldest request that the token service of ``registry`` has not answered yet."""
+        return next((each for each in self._token_requests if each.endpoint.name == registry), None)
+
+    @contextmanager
+    def _listing(self, request: RegistryRequest) -> Iterator[None]:
+        listed = self._token_requests if request.is_for_token else []
+        listed.append(request)
+        try:
+            yield
+        finally:
+            listed.remove(request)
 
     async def _follow(self, request: RegistryRequest) -> tuple[RegistryRequest, _Response]:
         """The request after all redirects, and its response."""

@@ -9,6 +9,7 @@ registry has answered nothing at all, and on whether there is a stale answer. By
     silent already    0.5 s                           30 s
     down already      0.5 s                           2 to 3 s, unless a ping is answered
 
+While a request for a token is open, a ping counts only if the token service answers one too.
 Only time in which this process runs counts.
 """
 
@@ -213,7 +214,9 @@ class Waiter:
         if wait.quiet_s >= self._ping_after_s:
             self._ping(request)
         if wait.quiet_s >= self._silent_s:
-            self._health.fell_silent(request.endpoint.name, str(_no_data(request, wait.quiet_s)))
+            registry = request.endpoint.name
+            overdue = self._transport.open_token_request(registry) or request
+            self._health.fell_silent(registry, str(_no_data(overdue, wait.quiet_s)))
         return False
 
     def _ping(self, request: RegistryRequest) -> float:
@@ -228,6 +231,9 @@ class Waiter:
         with suppress(EagleError, TimeoutError):
             async with clock.timeout(self._down_s):
                 (await self._transport.open(ping_of(request))).close()
+                if overdue := self._transport.open_token_request(request.endpoint.name):
+                    ping = replace(ping_of(overdue), url=overdue.url.with_query(None))
+                    (await self._transport.open(ping)).close()
             self._health.heard(request.endpoint.name)
 
 

@@ -114,3 +114,22 @@ async def test_a_plain_404_is_an_outage_if_the_ping_gets_it_too(
     for attempt in (check, read, manifest):
         with pytest.raises(kind, match="answered 404"):
             await attempt(client)
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+async def test_a_registry_is_silent_while_its_token_service_is(
+    servers: Servers, is_silent: bool
+) -> None:
+    """Else each request of a pull would wait for its own timeout. A slow service answers pings."""
+
+    async def tokens(request: web.Request) -> web.StreamResponse:
+        return await silent(request) if is_silent or request.query else web.Response(status=400)
+
+    service = await servers.serve(tokens)
+    challenge = {"WWW-Authenticate": f'Bearer realm="{service.url}/token",service="test"'}
+    _, client = await servers.connect(respond(401, challenge), ping_after_s=0.25)
+    async with background(check(client), name="check"):
+        await until(lambda: len(service.requests) > 8)
+        reasons = [each.reason for each in client.health.failures()]
+        assert client.health.is_silent(NAME) == is_silent
+    assert all(f"(via {service.host}): no data" in each for each in reasons)
