@@ -424,6 +424,7 @@ def start_keeper(parts: Parts) -> Keeper:
     if parts.config.keep:
         parts.work["keeper"] = keeper.run
         parts.key_removal.on_forgotten.append(keeper.forget)
+        parts.manifests.on_tag.append(keeper.note_tag)
     return keeper
 
 

@@ -515,6 +515,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             targets=(),
             reference=image.reference,
             manifest=resolved.digest,
+            platform=job.platform,
         )
 
     async def _resolve_model(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:

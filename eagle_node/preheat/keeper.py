@@ -20,6 +20,7 @@ from eagle_node.common import ticks
 from eagle_node.common.dial import NamedBy
 from eagle_node.common.errors import (
     Denied,
+    DiskFailure,
     EagleError,
     Finding,
     NoSpace,
@@ -84,6 +85,10 @@ class _Item(Struct):
     """Those of a model that attempts have resolved before the hub's quota ended them."""
     commit: HubReference | None = None
     """That of a model's `blobs`."""
+    digest: Digest | None = None
+    """That to which an image's name led when its `blobs` were listed."""
+    tagged: Digest | None = None
+    """That to which this node has last resolved the name, for anybody."""
     failure: PullFailure | None = None
     """That of the last attempt."""
     retry_s: float = _TICK_S
@@ -133,6 +138,8 @@ class Keeper:
         self._on_image = on_image
         self._on_model = on_model
         self._has_joined = has_joined
+        self._refresh_s = min(_REFRESH_S, config.stale_if_error / 4 or _REFRESH_S)
+        """Permissions are renewed in the second half of their time, so that needs a refresh."""
         self._labels_failure: PullFailure | None = None
         self._download_lock = asyncio.Lock()
         """One blob at a time, so that the pulls of clients get most of the link."""
@@ -181,6 +188,12 @@ class Keeper:
                 item.may_retry_early = False
                 item.due = now
 
+    def note_tag(self, repository: Repository, tag: str, digest: Digest) -> None:
+        """This node has stored an answer for a tag. An outage would need that image."""
+        for item in self._items:
+            if item.name == f"{repository}:{tag}":
+                item.tagged = digest
+
     async def run(self) -> None:
         """Follow the list until cancelled."""
         async with TaskSet() as tasks:
@@ -215,15 +228,18 @@ class Keeper:
         return not item.failure and not self._is_here(item)
 
     def _schedule_moved(self) -> None:
-        """Refresh the models of which a client has seen a new commit. An outage would need it.
+        """Refresh the entries of which a client has seen a new version. An outage would need it.
 
-        Until ``--tag-ttl`` has passed, the entry's own request may get the former commit.
+        Until ``--tag-ttl`` has passed, the entry's own request may get the former version.
         """
         for item in self._items:
-            if item.commit is None or item.failure:
-                continue
-            if self._models.has_moved(parse_model(item.name), item.commit):
+            if not item.failure and self._has_moved(item):
                 item.due = min(item.due, monotonic() + self._config.tag_ttl)
+
+    def _has_moved(self, item: _Item) -> bool:
+        if item.commit is not None:
+            return self._models.has_moved(parse_model(item.name), item.commit)
+        return item.tagged != item.digest
 
     async def _select(self) -> None:
         """Apply the selectors. While the labels cannot be read, the selection stays."""
@@ -272,6 +288,8 @@ class Keeper:
             item.failure = PullFailure(text, remedy)
             if isinstance(error, NoSpace):
                 item.has_room = False
+            if isinstance(error, DiskFailure):
+                item.former = ()  # they may be what leaves no room
             if not (isinstance(error, Denied) and error.status == 429):
                 item.files.clear()
             item.due = monotonic() + item.retry_s
@@ -279,13 +297,13 @@ class Keeper:
         else:
             item.failure = None
             item.files.clear()
-            item.due = monotonic() + _REFRESH_S * random.uniform(0.5, 1.5)
+            item.due = monotonic() + self._refresh_s * random.uniform(0.5, 1.5)
             item.retry_s = _TICK_S
             item.may_retry_early = True
         finally:
             item.is_downloading = False
-            if item.former and (item.failure or self._is_here(item)):
-                item.former = ()  # they may be what leaves no room
+            if self._is_here(item):
+                item.former = ()
             self._protect()
 
     async def _download(self, item: _Item, resolved: _Resolved) -> None:
@@ -337,6 +355,7 @@ class Keeper:
         paths = (*item.entry.docker_config, *self._config.preheat_docker_config)
         credentials = await start_thread(credentials_in, paths, image.registry)
         resolved = await resolve_as_runtime(self._manifests, image, credentials)
+        item.digest = item.tagged = resolved.digest
         blobs = resolved.blobs
         if not blobs:
             raise NotRunnable("its manifest names no blobs")

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from msgspec import Struct, field
 
@@ -303,9 +304,10 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
 
     async def _resolve_image(self, task: PreheatTask, credentials: Credentials) -> None:
         image = ImageReference(_repository_of(task), parse_reference(task.reference))
-        found = await resolve_as_runtime(self.manifests, image, credentials)
+        resolve = partial(resolve_as_runtime, self.manifests, image, platform=task.platform)
+        found = await resolve(credentials)
         if found.digest != task.manifest:  # the seeder's answer may predate a push
-            found = await resolve_as_runtime(self.manifests, image, credentials, no_cache=True)
+            found = await resolve(credentials, no_cache=True)
         await cache_signatures(self.manifests, self.manager, image, found.manifests, credentials)
 
     async def _resolve_model(

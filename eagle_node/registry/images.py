@@ -522,9 +522,13 @@ async def resolve_as_runtime(
     image: ImageReference,
     credentials: Credentials,
     *,
+    platform: str = "",
     no_cache: bool = False,
 ) -> ResolvedImage:
-    """Read the manifests that a pull on this host reads. Raises as `ManifestCache.get` does."""
+    """Read the manifests that a pull for ``platform`` reads; empty is this host's.
+
+    Raises as `ManifestCache.get` and `parse_platform` do.
+    """
 
     async def read(reference: Reference) -> Manifest:
         query = ManifestQuery(image.repository, reference, "GET", MANIFESTS, credentials)
@@ -536,7 +540,7 @@ async def resolve_as_runtime(
 
     top = await read(image.reference)
     selector = ManifestSelector(image=str(image), read=read, read_config=no_config)
-    selected = await selector.select(top, parse_platform(""), strict=False)
+    selected = await selector.select(top, parse_platform(platform), strict=False)
     blobs = [blob for each in selected for blob in all_image_blobs(each.body, image=str(image))]
     digests = dict.fromkeys(digest_of(each.body) for each in (top, *selected))
     return ResolvedImage(top=top.body, blobs=tuple(blobs), manifests=tuple(digests))

@@ -114,6 +114,8 @@ class ManifestStore(AnswerStore):
         self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
         self.on_size: list[Callable[[int], None]] = []
         """Called with the total size after a manifest was stored."""
+        self.on_tag: list[Callable[[Repository, str, Digest], None]] = []
+        """Called with each answer that `tag` has stored."""
 
     async def get(self, digest: Digest, registry: str) -> Manifest | None:
         """A manifest by digest; None as well if ``registry`` has never sent it."""
@@ -189,6 +191,8 @@ class ManifestStore(AnswerStore):
         evict = "DELETE FROM tag_answer WHERE used <= (SELECT max(used) FROM tag_answer) - ?"
         write = partial(self._execute, (insert, [row]), (evict, [(_MAX_TAGS,)]))
         await self._in_turn(repository.registry, write)
+        for callback in self.on_tag:
+            callback(repository, tag, result.digest)
 
     async def untag(self, repository: Repository) -> None:
         """Delete all tags of ``repository``."""

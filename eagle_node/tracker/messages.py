@@ -334,6 +334,8 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     logged or stored."""
     is_login_optional: bool = False
     """Whether the job has a login, but the origin serves its first blob without one too."""
+    platform: Text = ""
+    """That of an image's blobs, or ``all``; empty: that of each node."""
 
     def __repr__(self) -> str:
         return f"PreheatTask(id={self.id!r}, repository={self.repository!r})"

@@ -15,8 +15,11 @@ import pytest
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.common.tasks import background
+from eagle_node.common.values import digest_of
 from eagle_node.preheat.jobs import ENDED, MAX_HISTORY
+from eagle_node.registry.responses import OCI_INDEX
 from tests.integration.cluster.hosts import Hosts
+from tests.integration.content import documents
 from tests.integration.tracker.support import tracker
 from tests.support import MIB, http, write
 from tests.support.fleet import fleet, until_converged
@@ -398,6 +401,22 @@ async def test_a_preheated_host_needs_no_seeder_in_an_outage(
     await seeder.terminate()
     await here.registry.process.kill()
     await pull_image(host, image)
+
+
+@pytest.mark.parametrize("platform", ["linux/s390x", "all"])
+async def test_another_platform_is_prepared_for_an_outage(tmp_path: Path, platform: str) -> None:
+    images = {each: documents.image(each, architecture=each) for each in ("amd64", "s390x")}
+    index = documents.index(OCI_INDEX, *(documents.entry(images[each], each) for each in images))
+    async with site(tmp_path) as here:
+        for document in images.values():
+            await document.push(here.registry, REPOSITORY)
+        await index.push(here.registry, REPOSITORY, "latest")
+        node = await here.node("a")
+        await run(command(node, IMAGE, f"--platform={platform}"))
+        await here.registry.process.kill()
+        other = images["s390x"]
+        found = await http.get(manifest_url(node, digest_of(other.body)))
+        assert found.body == other.body
 
 
 @pytest.mark.parametrize("way", ["preheat", "keep"])

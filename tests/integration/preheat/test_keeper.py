@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from eagle_node.common.values import digest_of
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
 from tests.integration.bad_input.support import fill
 from tests.integration.cluster.hosts import Hosts
@@ -402,6 +403,53 @@ async def test_a_model_follows_a_new_commit_once_a_client_has_seen_it(
             hub.status = 503
             url = f"{node.proxy_url}/hf/org/model/resolve/{commit}/a.safetensors"
             assert (await http.get(url)).body == weights
+
+
+def publish(origin: Origin, seed: str) -> documents.Document:
+    """Move the tag to a new image."""
+    document = documents.image(seed)
+    origin.add_manifest("latest", document.body)
+    for blob in document.blobs:
+        origin.add(blob)
+    return document
+
+
+async def test_an_image_follows_its_tag_once_a_client_has_seen_it_move(tmp_path: Path) -> None:
+    """In an outage the tag leads to the new image, though that client has read no layer."""
+    async with scripted_site(tmp_path, "--keep", IMAGE, "--tag-ttl=0") as here:
+        publish(here.registry, "old")
+        node = await here.node("a")
+        await node.until_status(lambda status: states(status) == ["kept"])
+        new = publish(here.registry, "new")
+        assert (await http.get(manifest_url(node, "latest"), headers=ACCEPT)).body == new.body
+        await until(lambda: all(here.registry.gets(digest_of(each)) for each in new.blobs))
+
+
+async def test_the_former_image_is_kept_while_the_new_one_fails(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path, "--keep", IMAGE, "--tag-ttl=0", "--cache-size=3MiB") as here:
+        origin = here.registry
+        old = publish(origin, "old")
+        node = await here.node("a")
+        await node.until_status(lambda status: states(status) == ["kept"])
+        origin.remove(digest_of(publish(origin, "new").blobs[-1]))
+        await http.get(manifest_url(node, "latest"), headers=ACCEPT)
+        await node.until_status(lambda status: states(status) == ["failed"])
+        for seed in range(6):
+            await pull_blob(node, origin.add_random(MIB, seed=seed))
+        layer = digest_of(old.blobs[-1])
+        await pull_blob(node, layer)
+        assert len(origin.gets(layer)) == 1
+
+
+async def test_permissions_are_renewed_within_a_short_time_for_outages(tmp_path: Path) -> None:
+    flags = ("--keep", IMAGE, "--stale-if-error=4", "--authorization-ttl=1", "--tag-ttl=0")
+    async with scripted_site(tmp_path, *flags) as here:
+        origin = here.registry
+        layer = digest_of(publish(origin, "kept").blobs[-1])
+        node = await here.node("a")
+        await node.until_status(lambda status: states(status) == ["kept"])
+        origin.requests.clear()
+        await until(lambda: any(each.path.endswith(layer) for each in origin.requests))
 
 
 async def test_of_two_entries_that_do_not_fit_together_one_is_kept(tmp_path: Path) -> None:
