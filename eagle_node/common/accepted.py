@@ -7,10 +7,12 @@ import socket
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from typing import NamedTuple
 
 from eagle_node.common.budget import STALLED, Claim, Pace, current_budget
 from eagle_node.common.errors import Overloaded
-from eagle_node.common.net import Address, is_loopback, peer_address
+from eagle_node.common.local_sockets import open_files
+from eagle_node.common.net import is_loopback, peer_address
 
 UNREAD_S = 180.0
 """A connection ends if its other end reads nothing for so long."""
@@ -140,23 +142,35 @@ def host_of(connection: socket.socket) -> str:
         assert remote is not None
         if not is_loopback(remote.host):
             return remote.host
-        if (user := loopback_user(connection)) is not None:
-            return f"user {user} of this host"
+        if (other := _other_end(connection)) is not None:
+            return f"user {other.user} of this host"
     return "an unknown host"
 
 
 def loopback_user(connection: socket.socket) -> int | None:
-    """The user at the other end of a TCP connection; None unless it is open and on loopback."""
+    """The user at the other end of an open TCP connection on loopback; else None.
+
+    Also None if that is this process: any client can make a proxy connect to itself.
+    """
+    own = {target for _, target in open_files("self")}  # first, because a thread may close one
     with suppress(OSError):
-        remote = peer_address(connection.getpeername())
-        local = peer_address(connection.getsockname())
-        if remote is not None and local is not None and is_loopback(remote.host):
-            return _user_of(remote, local)
+        other = _other_end(connection)
+        if own and other is not None and f"socket:[{other.inode}]" not in own:
+            return other.user
     return None
 
 
-def _user_of(source: Address, target: Address) -> int | None:
-    """The owner of a TCP socket of this host, by sock_diag(7). Raises `OSError`."""
+class _LocalSocket(NamedTuple):
+    user: int
+    inode: int
+
+
+def _other_end(connection: socket.socket) -> _LocalSocket | None:
+    """That of an open TCP connection on loopback, by sock_diag(7). Raises `OSError`."""
+    source = peer_address(connection.getpeername())
+    target = peer_address(connection.getsockname())
+    if source is None or target is None or not is_loopback(source.host):
+        return None
     family = socket.AF_INET6 if ":" in source.host else socket.AF_INET
     length = _DIAG_HEAD.size + _DIAG_ID.size
     head = _DIAG_HEAD.pack(length, _DIAG_BY_FAMILY, _NLM_F_REQUEST, family, socket.IPPROTO_TCP, -1)
@@ -165,4 +179,5 @@ def _user_of(source: Address, target: Address) -> int | None:
         kernel.send(head + _DIAG_ID.pack(source.port, target.port, *hosts, -1))
         reply = kernel.recv(_DIAG_REPLY.size, socket.MSG_DONTWAIT)
     kind, user, inode = _DIAG_REPLY.unpack(reply.ljust(_DIAG_REPLY.size, b"\0"))
-    return user if kind == _DIAG_BY_FAMILY and inode else None  # a closed socket has no inode
+    is_open = kind == _DIAG_BY_FAMILY and inode  # a closed socket has no inode
+    return _LocalSocket(user, inode) if is_open else None

@@ -327,7 +327,15 @@ async def test_a_token_opens_the_default_port(tmp_path: Path) -> None:
 
 
 async def test_only_root_writes_with_the_nodes_client_certificate(tmp_path: Path) -> None:
-    """By the mirror and by the HTTPS proxy. Every user may read with it."""
+    """By the mirror and by the HTTPS proxy. Every user may read with it.
+
+    The node runs as root, but is not taken for root when a client makes it connect to itself.
+    """
+
+    async def curl(user: int, method: str, target: Sequence[str]) -> str:
+        argv = ["curl", "-so", "/dev/null", "-w", "%{http_code}", "-X", method, *target]
+        return (await run(as_user(user, *argv))).stdout
+
     tls = issue(tmp_path)
     context = server_context(tls)
     context.load_verify_locations(tls.authority)
@@ -350,6 +358,12 @@ async def test_only_root_writes_with_the_nodes_client_certificate(tmp_path: Path
                     (NOBODY, "DELETE", "403"),
                     (0, "DELETE", "200"),
                 ):
-                    curl = ["curl", "-so", "/dev/null", "-w", "%{http_code}", "-X", method, *target]
-                    assert (await run(as_user(user, *curl))).stdout == status
+                    assert await curl(user, method, target) == status
+            nested = f"{node.proxy_url}/v2/{node.proxy_address.replace(':', '__')}/{REGISTRY}"
+            for target in (
+                ["--proxytunnel", f"-x{node.proxy_url}", *mirrored],
+                [f"-x{node.proxy_url}", *mirrored],
+                [f"{nested}/team/app/manifests/1"],
+            ):
+                assert await curl(NOBODY, "DELETE", target) == "403"
         assert origin.methods.count("DELETE") == 2
