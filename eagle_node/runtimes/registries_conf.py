@@ -70,6 +70,10 @@ class _RegistryTable(Struct, frozen=True):
     """Their locations."""
     document: Document
 
+    def is_host_of(self, name: str) -> bool:
+        """Whether ``name`` is at a port of this table's host."""
+        return name.startswith(f"{self.prefix}:")
+
     def has_node(self, url: str) -> bool:
         """Whether the node at ``url`` is one of its mirrors, with any path."""
         return any(is_own_node(f"http://{each}", url) for each in self.mirrors)
@@ -136,6 +140,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             added.insert(0, first)
         if table is None:
             ours += ["[[registry]]", f'prefix = "{name}"', f'location = "{name}"']
+            if (wider := _table_of(name, tables)) and wider.document.get("insecure"):
+                ours.append("insecure = true")
             ours += _mirror_lines(added)
         elif _location_at_node(mirror.url, location) not in table.mirrors:
             after[table.path] = _with_mirror(after[table.path] or b"", table, added)
@@ -205,8 +211,11 @@ def _why_no_mirror(
         return f"{location} has no dot in its host name, so it cannot be named in a mirror's path"
     if (table := _table_of(name, tables)) is None:
         return ""
-    if table.forbids_node(url) and not table.substitute(url):
+    is_port = table.is_host_of(name)
+    if table.forbids_node(url) and (is_port or not table.substitute(url)):
         return f"{table.path} blocks that registry, and the node would reach it"
+    if is_port:  # it needs a table of its own, or the mirror of its host would break it
+        return ""
     has_settings = table.mirrors or table.document.get("insecure") or table.location != table.prefix
     if table.prefix != name and has_settings:
         return (
@@ -273,7 +282,7 @@ def breaks_port(files: HostFiles, url: str, registry: str) -> bool:
     Clients append the port to the mirror's path, which is then no valid name. Raises `MirrorError`.
     """
     table = _table_of(registry, _current_tables(files))
-    return table is not None and registry.startswith(f"{table.prefix}:") and table.has_node(url)
+    return table is not None and table.is_host_of(registry) and table.has_node(url)
 
 
 def hides_signatures(files: HostFiles, url: str) -> bool:

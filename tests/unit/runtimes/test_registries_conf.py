@@ -218,6 +218,7 @@ CACHE_AS_MIRROR = f"[[registry.mirror]]\n{AT_CACHE}"
         ),
         ("r.test", table("r.test") + table("r.test/x", BLOCKED), True),
         ("r.test:5050", table("r.test", BLOCKED), False),
+        ("r.test:5050", table("r.test", BLOCKED, CACHE_AS_MIRROR), False),
     ],
 )
 def test_no_mirror_lifts_a_block(name: str, text: str, has_mirror: bool) -> None:
@@ -225,6 +226,12 @@ def test_no_mirror_lifts_a_block(name: str, text: str, has_mirror: bool) -> None
     plan = planned({MAIN: text}, name)
     assert bool(written(plan)) == has_mirror
     assert any(f"pulls from {name} do not use" in each for each in plan.notes) != has_mirror
+
+
+def test_the_table_of_a_port_is_insecure_if_that_of_its_host_is() -> None:
+    plan = planned({MAIN: table("r.test", "insecure = true")}, "r.test", "r.test:5050")
+    (ours,) = tomllib.loads(written(plan)[OURS])["registry"]
+    assert (ours["prefix"], ours["insecure"]) == ("r.test:5050", True)
 
 
 def test_a_host_with_capitals_has_a_valid_name_at_the_node() -> None:
