@@ -13,7 +13,7 @@ from msgspec import Struct
 from eagle_node.cache.blob_file import PEER_WAIT_S, BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.common import clock
-from eagle_node.common.errors import Denied, EagleError, SizeMismatch, Unavailable
+from eagle_node.common.errors import Denied, EagleError, SizeMismatch, Unavailable, Unverifiable
 from eagle_node.common.net import Address
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic, retrieve_error, shield
@@ -23,6 +23,7 @@ from eagle_node.download.trace import Trace
 from eagle_node.peer.seeder_calls import Question
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.names import BlobRef
+from eagle_node.registry.redirects import Downgrade
 
 log = logging.getLogger(__name__)
 _MAX_REQUESTS = 8
@@ -46,7 +47,7 @@ class BlobRequest(Struct, frozen=True, kw_only=True):
     may_use_peers: bool = True
     is_for_this_host: bool = False
     """True makes this node a host of the blob's roll-out, once the download is opened or has
-    failed. A refusal does not count: any client can cause one."""
+    failed. A refusal is no failure, and neither is a request that is forwarded to the origin."""
 
     @property
     def question(self) -> Question:
@@ -203,7 +204,8 @@ class Download:
     def end(self, error: EagleError | None) -> None:
         """Give the outcome to all who wait, and release the file."""
         if not self.opened.done():
-            self.trace.is_for_this_host = self._is_for_this_host and not isinstance(error, Denied)
+            has_failed = not isinstance(error, Denied | Downgrade | Unverifiable)
+            self.trace.is_for_this_host = self._is_for_this_host and has_failed
             self.opened.set_exception(error or Unavailable(f"{self.digest} was not fetched"))
         if error is None:
             self.finished.set_result(None)

@@ -143,6 +143,7 @@ class _Image:
         self.ended_at: float | None = None
         self._pulls = pulls
         self._is_aborted = False
+        self._first_error = ""
         self._cached: dict[Digest, int] = {}
         self._rate = _Rate(started_at)
         self._waits = _RecentWaits()
@@ -150,6 +151,7 @@ class _Image:
     def add(self, blob: _Blob, subject: Subject) -> None:
         """A blob of it is downloaded. ``subject`` is its latest state: a model grows by files."""
         self.subject = subject
+        self._first_error = self._first_error or blob.error
         self.blobs[blob.digest] = blob
         self.unreported.add(short_digest(blob.digest))
 
@@ -221,6 +223,8 @@ class _Image:
             return errors[0]
         if self._have_bytes >= self._size:
             return ""
+        if self.blobs.keys() <= self.subject.configs:  # a later success with it is no pull
+            return self._first_error
         if any(each.trace.is_preheat_cancelled for each in blobs):
             return "its preheat was cancelled"
         return "its client has aborted the pull" if self._is_aborted else ""

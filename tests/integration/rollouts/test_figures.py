@@ -92,7 +92,7 @@ async def test_a_host_that_reads_the_config_and_ranges_is_in_no_rollout(tmp_path
 async def test_a_host_whose_first_blob_does_not_begin_has_failed(
     tmp_path: Path, is_config: bool
 ) -> None:
-    """It used to be missing from the roll-out. A digest that no manifest names begins none."""
+    """A later success with the config alone is no pull. An unknown digest begins no roll-out."""
     image = random_image(tmp_path / "image", [MIB])
     first = image.config if is_config else image.layers[0]
     async with scripted_site(tmp_path, PATIENT, *cluster_key(tmp_path / "key")) as here:
@@ -102,9 +102,13 @@ async def test_a_host_whose_first_blob_does_not_begin_has_failed(
         for digest in (digest_of(b"unknown"), first.digest):
             here.registry.always(digest, Behaviour(status=500))
             assert (await http.get(blob_url(node, digest))).status >= 500
+        if is_config:
+            here.registry.always(first.digest, Behaviour())
+            await pull_blob(node, here.registry.add(image.content(first).read_bytes()))
         async with ApiClient(node.api_url) as api:
             await until_value(api.rollouts, lambda found: any(r.ended_s for r in found.rollouts))
             assert len((await api.rollouts()).rollouts) == 1
             (host,) = (await api.rollout("1")).hosts
-    assert (host.state, host.have_bytes) == ("failed", 0)
+    assert host.state == "failed"
+    assert host.have_bytes <= image.config.size
     assert "500" in host.error
