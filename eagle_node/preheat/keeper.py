@@ -85,10 +85,10 @@ class _Item(Struct):
     """Those of a model that attempts have resolved before the hub's quota ended them."""
     commit: HubReference | None = None
     """That of a model's `blobs`."""
-    digest: Digest | None = None
-    """That to which an image's name led when its `blobs` were listed."""
+    manifests: Sequence[Digest] = ()
+    """Those of an image's `blobs`. Its tag leads to one of them, by the client's ``Accept``."""
     tagged: Digest | None = None
-    """That to which this node has last resolved the name, for anybody."""
+    """That to which this node has last resolved the name, if it has since the last refresh."""
     failure: PullFailure | None = None
     """That of the last attempt."""
     retry_s: float = _TICK_S
@@ -239,7 +239,7 @@ class Keeper:
     def _has_moved(self, item: _Item) -> bool:
         if item.commit is not None:
             return self._models.has_moved(parse_model(item.name), item.commit)
-        return item.tagged != item.digest
+        return item.tagged is not None and item.tagged not in item.manifests
 
     async def _select(self) -> None:
         """Apply the selectors. While the labels cannot be read, the selection stays."""
@@ -355,7 +355,8 @@ class Keeper:
         paths = (*item.entry.docker_config, *self._config.preheat_docker_config)
         credentials = await start_thread(credentials_in, paths, image.registry)
         resolved = await resolve_as_runtime(self._manifests, image, credentials)
-        item.digest = item.tagged = resolved.digest
+        item.manifests = resolved.manifests
+        item.tagged = None
         blobs = resolved.blobs
         if not blobs:
             raise NotRunnable("its manifest names no blobs")
