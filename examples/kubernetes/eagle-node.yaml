@@ -1,4 +1,4 @@
-# `make chart` makes this file of the Helm chart d165ea7fce09c9381e46e7567918e1be0df3de8e28f7288238553f85f5f3ff55.
+# `make chart` makes this file of the Helm chart 176c02d4cf48623632d96dfe06d44ebb1b3ff234b51021ab3ce9e4023a1504c8.
 ---
 # Only the containers prepare and agent get its token. The node does not use the Kubernetes API.
 apiVersion: v1

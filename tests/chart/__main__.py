@@ -47,6 +47,7 @@ VARIANTS: Mapping[str, Mapping[str, object]] = {
             "parallel-segments": 8,
             "zone": "a",
             "peer-port": 15301,
+            "proxy-listen": "::1",
             "registry": [REGISTRY],
         },
         "mirror": {"registries": ["ghcr.io", "docker.io"]},

@@ -14,7 +14,8 @@
 {{- fail (printf "config.%s-listen: %s.enabled sets it; leave out one of the two" $port $port) }}
 {{- end }}
 {{- end }}
-{{- if and (eq .Values.mirror.action "install") (not (hasSuffix ":14302" (get .Values.config "proxy-listen" | default ":14302" | toString))) }}
+{{- $proxyPort := get .Values.config "proxy-listen" | toString | regexFind "(^[^:]*|\\]):[0-9]+$" }}
+{{- if and (eq .Values.mirror.action "install") $proxyPort (not (hasSuffix ":14302" $proxyPort)) }}
 {{- fail "config.proxy-listen: keep the port 14302, or set mirror.action=none and configure the runtime yourself" }}
 {{- end }}
 {{- $keep := list }}
