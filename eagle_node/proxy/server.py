@@ -279,6 +279,9 @@ class Proxy:
         if method == hdrs.METH_CONNECT:
             why = "a CONNECT must come first on a connection; make another one for it"
             raise BadName(why, code="UNSUPPORTED", status=501)
+        if method == hdrs.METH_TRACE:  # RFC 9110 section 9.3.8
+            why = "this node forwards no TRACE: its response may have the password of a proxy"
+            raise BadName(why, code="UNSUPPORTED", status=405)
         if intercepted is not None or not path.startswith("/"):
             return self._dispatch_proxied(request, intercepted)
         if not path.startswith("/v2/"):  # the grammar of a registry's paths is stricter

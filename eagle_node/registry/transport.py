@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 import socket
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
@@ -86,6 +87,10 @@ _CONNECT_S = 10.0
 _BODY_TIMEOUTS = 20
 """A body that cannot be resumed may stall for so many timeouts. containerd waits 5 minutes."""
 _MAX_HEADERS = 512
+_READ_HEADER = re.compile(
+    r"accept.*|authorization|cache-control|cdn-loop|content-.*|if-.*|range|user-agent",
+    re.IGNORECASE,
+)
 _THREAD_REQUEST_BYTES = 256 << 10
 """What a request for a blob costs: its TLS, and less than a piece that waits to be written."""
 _REQUEST_BYTES = 512 << 10
@@ -609,6 +614,16 @@ def end_to_end(headers: Mapping[str, str], *others: str) -> CIMultiDict[str]:
     named = ",".join(value for key, value in headers.items() if key.lower() == "connection")
     dropped = {*_HOP_BY_HOP, *_PROXY_HEADERS, *others, *map(str.strip, named.lower().split(","))}
     return CIMultiDict((key, value) for key, value in headers.items() if key.lower() not in dropped)
+
+
+def of_read(headers: Mapping[str, str]) -> CIMultiDict[str]:
+    """Those of a client's ``headers`` that a read of a registry needs.
+
+    Others, such as ``X-Forwarded-Host``, can change the token service in a registry's challenge.
+    The node remembers challenges, and sends passwords there.
+    """
+    kept = end_to_end(headers).items()
+    return CIMultiDict((key, value) for key, value in kept if _READ_HEADER.fullmatch(key))
 
 
 @contextmanager
