@@ -295,6 +295,8 @@ class ManifestCache:
         Raises `Denied`, `Unavailable`, `DigestMismatch` for a wrong digest, or `Unverifiable` if
         the origin must answer the client itself.
         """
+        if _is_referrers_list(query) and (query.repository, _DOCUMENTS) in self._written:
+            raise Unverifiable(f"a client that has just pushed may replace {query}")
         return await self.authorizations.imports.answer(query, partial(self._from_origin, query))
 
     async def _from_origin(self, query: Query) -> Manifest:
@@ -599,6 +601,15 @@ def _absence(query: Query) -> BlobRef:
 def _is_for_referrers(query: Query) -> bool:
     """Whether it names a tag under which clients look for signatures and other referrers."""
     return isinstance(query, ManifestQuery) and bool(REFERRERS_TAG.fullmatch(query.reference))
+
+
+def _is_referrers_list(query: Query) -> bool:
+    """Whether it names the index that a client extends after its push of a referrer.
+
+    An older copy would drop other referrers (OCI distribution-spec, "Pushing manifests with
+    subject").
+    """
+    return _is_for_referrers(query) and "." not in query.reference
 
 
 def _revocation(query: Query, denial: Denied) -> Revocation:

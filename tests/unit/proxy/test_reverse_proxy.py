@@ -8,6 +8,7 @@ import gzip
 import pytest
 from aiohttp import web
 
+from eagle_node.common.values import digest_of
 from tests.support.layers import random_bytes
 from tests.support.origin import NAME
 from tests.unit.proxy.builders import RunningProxy, Start, head
@@ -75,3 +76,41 @@ async def test_a_body_without_a_length_reaches_a_client_of_http_1_0(start: Start
         assert await reader.readline() == b"HTTP/1.0 200 OK\r\n"
         async with asyncio.timeout(30):
             assert (await reader.read()).endswith(b"\r\n\r\nall")
+
+
+@pytest.mark.parametrize(
+    "target", [f"/v2/_catalog?ns={NAME}", f"{UPLOADS}1?ns={NAME}", "{origin}/v2/"]
+)
+async def test_no_header_of_a_read_can_change_the_registrys_challenge(
+    proxy: RunningProxy, target: str
+) -> None:
+    """Some registries build the address of their token service from such headers."""
+    fields = ("X-Forwarded-Host: other.test", "Forwarded: host=other.test", "Accept: text/plain")
+    await proxy.raw(head("GET", target.format(origin=proxy.origin.url), *fields))
+    (seen,) = proxy.origin.requests
+    assert "other.test" not in str(seen.headers)
+    assert seen.headers["Accept"] == "text/plain"
+
+
+async def test_a_trace_is_not_forwarded(proxy: RunningProxy) -> None:
+    """A company's proxy would show its password in the response."""
+    response = await proxy.raw(head("TRACE", f"{proxy.origin.url}/"))
+    assert (response.status, proxy.origin.requests) == (405, [])
+
+
+async def test_after_a_push_only_the_registry_answers_for_a_list_of_referrers(start: Start) -> None:
+    """The client would write an older list, or an empty one, over the registry's."""
+    status = 404
+
+    async def registry(request: web.Request) -> web.Response:
+        code = {"errors": [{"code": "MANIFEST_UNKNOWN"}]}
+        return web.json_response(code, status=201 if request.method == "PUT" else status)
+
+    proxy = await start(registry)
+    manifests = f"/v2/{NAME}/team/app/manifests"
+    listed = f"{manifests}/sha256-{'0' * 64}"
+    assert (await proxy.get(listed)).status == 404
+    status = 503
+    assert (await proxy.get(listed)).status == 404
+    await proxy.request("PUT", f"{manifests}/{digest_of(b'{}')}", data=b"{}")
+    assert (await proxy.get(listed)).status == 503
