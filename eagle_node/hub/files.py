@@ -157,6 +157,7 @@ class FileSender(Struct, frozen=True):
                 return web.Response(headers=headers, body=fetched.body)
             is_resumed = _RESUMED.fullmatch(header or "") is not None
             if is_resumed and await self.mismatches.has_any(blob.digest):
+                _require_restart(request, found, header or "")
                 header = None
             try:
                 part = resolve_range(header, size)
@@ -178,7 +179,6 @@ class FileSender(Struct, frozen=True):
                     blob.digest,
                     size,
                     read=partial(self._read_whole, found, blob),
-                    mismatches=partial(self.mismatches.count, blob.digest),
                     is_cached=reader.is_verified,
                 )
                 host = client_of(request)
@@ -206,6 +206,16 @@ class FileSender(Struct, frozen=True):
         except Unverifiable:
             wish = replace(wish, is_whole=True)
             return await BlobReader.open(self.manager, wish, keepalive_s=_PAUSE_S, is_strict=True)
+
+
+def _require_restart(request: web.BaseRequest, found: ModelFile, resumed: str) -> None:
+    """Raise `DigestMismatch` for hf-hub 0.x, which would append a 200 to its incomplete file."""
+    is_hf_hub = "hf-hub/0." in request.headers.get(hdrs.USER_AGENT, "")
+    if is_hf_hub and resumed != "bytes=0-":
+        raise DigestMismatch(
+            f"{found.file.path} is not resumed, because the hub has once sent wrong bytes for it; "
+            "delete the client's incomplete file"
+        )
 
 
 async def send(

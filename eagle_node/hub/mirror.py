@@ -18,6 +18,7 @@ from urllib.parse import quote
 import msgspec
 from aiohttp import hdrs, web
 from msgspec import Struct
+from msgspec.structs import replace
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -232,9 +233,10 @@ class HubMirror:
 
     async def _paths_info(self, request: _Request, route: ApiRoute) -> Page:
         """A long list of paths is asked for in parts. Raises `Unverifiable` if that fails."""
+        request, route = await self._at_listed_commit(request, route)
         pages = []
         for body in split_paths_info(request.body or b""):
-            part = msgspec.structs.replace(request, body=body)
+            part = replace(request, body=body)
             pages.append(await self._page_or_listed(part, route, partial(_listed_paths, body)))
         if len(pages) == 1:
             return pages[0]
@@ -243,6 +245,23 @@ class HubMirror:
         except (ValueError, RecursionError) as error:
             raise Unverifiable(f"the hub's answer to paths-info is no list: {error}") from error
         return Page(msgspec.json.encode([entry for each in lists for entry in each]))
+
+    async def _at_listed_commit(
+        self, request: _Request, route: ApiRoute
+    ) -> tuple[_Request, ApiRoute]:
+        """``paths-info`` of a branch at the commit whose files the node serves for that branch.
+
+        @huggingface/hub stores the bytes of its next GET under the hash in this answer.
+        """
+        if route.reference.is_commit:
+            return request, route
+        snapshot = await self._models.snapshot(route.reference, request.client, STALE_LISTING_S)
+        if snapshot is None:
+            return request, route
+        commit = snapshot.commit
+        _, mark, query = request.path.partition("?")
+        path = f"{commit.repository.api_path}/paths-info/{commit.revision}{mark}{query}"
+        return replace(request, path=path), replace(route, reference=commit)
 
     async def _page_or_listed(
         self, request: _Request, route: ApiRoute, listed: _FromListing
@@ -266,7 +285,7 @@ class HubMirror:
         tree = parse_tree(page.body)
         if len(tree.entries) != len(msgspec.json.decode(page.body, type=list[msgspec.Raw])):
             return page
-        return msgspec.structs.replace(page, body=_list_of(tree, list(tree.entries)))
+        return replace(page, body=_list_of(tree, list(tree.entries)))
 
     async def _file(self, request: _Request, route: FileRoute) -> web.StreamResponse:
         found = await self._models.find(route.reference, route.path, request.client)
@@ -282,6 +301,10 @@ class HubMirror:
             return web.Response(status=304, headers=headers)
         if request.http.method == hdrs.METH_HEAD:
             return _head(request, route, found, headers)
+        if route.reference != found.commit and "download" in request.http.query:
+            # Download managers send their further ranges to the URL that they were led to.
+            path = request.endpoint.raw_path.rstrip("/") + found.commit.file_path(found.file.path)
+            return web.Response(status=307, headers=headers | {hdrs.LOCATION: path})
         return await self._files.get(request.http, found, headers)
 
     async def _forward_download(

@@ -37,8 +37,6 @@ class VerifiedFile(Struct, frozen=True):
     size: int
     read: Callable[[Write], Awaitable[None]]
     """Passes all bytes on, and returns once they have the digest. Raises `EagleError`."""
-    mismatches: Callable[[], int]
-    """Counts its wrong downloads."""
     is_cached: bool
     """Whether it was verified before the response began."""
 
@@ -48,10 +46,7 @@ class _Part(Struct, frozen=True):
 
     range: ByteRange
     hash: bytes | None
-    """None if they came from a download of the whole file, which ends with the digest anyway."""
-    mismatches: int
-    """The wrong downloads of the file before the response began."""
-    is_verified: bool
+    """None if they were part of the verified file."""
 
 
 class _Record:
@@ -77,9 +72,8 @@ class RangeResponse:
         self.is_whole = is_whole
         self._record = record
         self._file = file
-        self._mismatches_before = file.mismatches()
-        self._is_verified = file.is_cached
-        self._hash = None if is_whole or file.is_cached else blake3()
+        self._hash = None if file.is_cached else blake3()
+        """A response with the whole file needs one too: its download may end before the digest."""
         self._length = 0
         self._is_recorded = False
 
@@ -92,7 +86,8 @@ class RangeResponse:
     async def finish(self) -> None:
         """Return once the client may have the last byte. Raises `EagleError` if it may not."""
         record = self._record
-        self._is_verified |= self.is_whole
+        if self.is_whole:
+            self._hash = None
         self.record()
         # A client may leave a response without an end early, so that one cannot be the last.
         rest = min((each.wanted.start for each in record.responses if each.is_whole), default=None)
@@ -115,20 +110,17 @@ class RangeResponse:
         sent = ByteRange(self.wanted.start, self.wanted.start + self._length)
         record.sent.add(sent)
         hashed = None if self._hash is None else self._hash.digest()
-        record.parts.append(_Part(sent, hashed, self._mismatches_before, self._is_verified))
+        record.parts.append(_Part(sent, hashed))
         record.claim.resize(record.claim.size + _PART_BYTES)
 
     async def _verify(self) -> None:
         record = self._record
         count = len(record.parts)
         if parts := _unverified(record.parts):
-            hashes = _Hashes([each.range for each in parts if each.hash is not None])
+            hashes = _Hashes([each.range for each in parts])
             await self._file.read(hashes.take)
             for each in parts:
-                is_right = each.mismatches == self._file.mismatches()
-                if each.hash is not None:
-                    is_right = each.hash == hashes.of(each.range)
-                if not is_right:
+                if each.hash != hashes.of(each.range):
                     where = f"bytes {each.range.start} to {each.range.stop}"
                     raise DigestMismatch(
                         f"this host has got wrong {where}; download the file again"
@@ -205,7 +197,7 @@ def _unverified(parts: Sequence[_Part]) -> list[_Part]:
     later = IntervalSet()
     current = []
     for each in reversed(parts):
-        if not each.is_verified and not later.covers(each.range):
+        if each.hash is not None and not later.covers(each.range):
             current.append(each)
         later.add(each.range)
     return current

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import math
 import signal
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -14,13 +15,13 @@ import pytest
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.download.resuming_stream import MAX_LIMITED_S
 from tests.integration.models.builders import FILES, MODEL, OLD, VERSIONS, WEIGHTS, ask, mirrors
-from tests.support import MIB
+from tests.support import MIB, http
 from tests.support.hub import running_hub
 from tests.support.layers import random_bytes
 from tests.support.model_clients import HubError, HuggingFace, files_in
-from tests.support.node import PATIENT, UNMEASURED, Node, eagle_node
+from tests.support.node import PATIENT, UNMEASURED, Node, cluster_key, eagle_node
 from tests.support.pulls import traffic
-from tests.support.waiting import until
+from tests.support.waiting import until, until_value
 
 LARGE = random_bytes(36 * MIB, "large")
 """huggingface_hub writes, and so resumes, in steps of 10 MiB."""
@@ -70,6 +71,54 @@ async def test_a_small_file_with_wrong_bytes_is_an_error_status(tmp_path: Path) 
             assert (got.status, word in got.headers["X-Error-Message"]) == (502, True)
         here.hub.wrong.clear()
         assert (await ask(here.nodes[1], "main/config.json")).body == FILES["config.json"]
+
+
+async def test_a_client_that_would_append_a_200_is_refused_instead(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        (node,) = here.nodes
+        here.hub.wrong[WEIGHTS] = 1
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await ask(node, f"main/{WEIGHTS}")
+        for start, status in ((5, 502), (0, 200)):
+            headers = {"User-Agent": "unknown/None; hf-hub/0.4.3", "Range": f"bytes={start}-"}
+            assert (await ask(node, f"main/{WEIGHTS}", headers=headers)).status == status
+
+
+async def test_wrong_bytes_of_a_download_that_has_not_ended_are_not_resumed(tmp_path: Path) -> None:
+    """The file does not fit the cache, so the node never learns that its first copy was wrong."""
+    async with mirrors(tmp_path, 1, "--cache-size=16MiB") as here:
+        hub, (node,) = here.hub, here.nodes
+        hub.commit(MODEL, {WEIGHTS: LARGE})
+        hub.wrong[WEIGHTS] = 1
+        hub.pause_at = 30 * MIB
+        url = f"{node.proxy_url}/hf/{MODEL}/resolve/main/{WEIGHTS}"
+        async with aiohttp.ClientSession() as session, session.get(url) as response:
+            assert await response.content.readexactly(24 * MIB) != LARGE[: 24 * MIB]
+        await until_value(partial(node.api, "/v1/transfers"), lambda now: not now["transfers"])
+        hub.pause_at = None
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await ask(node, f"main/{WEIGHTS}", headers={"Range": f"bytes={24 * MIB}-"})
+
+
+async def test_hashes_and_files_of_a_branch_are_of_one_commit(tmp_path: Path) -> None:
+    """The branch moves within ``--tag-ttl``."""
+    async with mirrors(tmp_path, 2, "--tag-ttl=60", *cluster_key(tmp_path / "key")) as here:
+        seeder, host = here.nodes
+        await ask(seeder, "main/README.md")
+        here.hub.commit(MODEL, {WEIGHTS: b"new"})
+        url = f"{host.proxy_url}/hf/api/models/{MODEL}/paths-info/main"
+        (entry,) = (await http.request("POST", url, json={"paths": [WEIGHTS]})).json()
+        assert entry["size"] == len((await ask(host, f"main/{WEIGHTS}")).body)
+
+
+async def test_a_download_manager_is_led_to_the_commit(tmp_path: Path) -> None:
+    """node-llama-cpp would join the ranges of two commits."""
+    async with mirrors(tmp_path, 1) as here, aiohttp.ClientSession() as session:
+        commit = here.hub.commit(MODEL, {})
+        files = f"{here.nodes[0].proxy_url}/hf/{MODEL}/resolve"
+        async with session.get(f"{files}/main/{WEIGHTS}?download=true") as response:
+            assert str(response.url) == f"{files}/{commit}/{WEIGHTS}"
+            assert await response.read() == FILES[WEIGHTS]
 
 
 @pytest.mark.parametrize("status", [503, 429, 403])
