@@ -328,7 +328,8 @@ def is_of_this_host(ip: str) -> bool:
     if parse_ip(ip) is None:
         return False
     try:
-        family, *_, where = socket.getaddrinfo(ip, 0, flags=socket.AI_NUMERICHOST)[0]
+        found = socket.getaddrinfo(ip, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
+        family, *_, where = found[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind(where)  # unlike ``(ip, 0)``, it has the scope of a link-local address
     except (OSError, UnicodeError):
