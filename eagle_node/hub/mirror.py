@@ -10,6 +10,7 @@ Clients without a setting for the endpoint get the same answers if the node is t
 from __future__ import annotations
 
 import logging
+import posixpath
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
@@ -232,8 +233,25 @@ class HubMirror:
         return self._xet.token(request.http, str(request.endpoint), snapshot, request.client)
 
     async def _paths_info(self, request: _Request, route: ApiRoute) -> Page:
+        """That of a branch is asked at the commit whose files the node serves for the branch.
+
+        @huggingface/hub stores the bytes of its next GET under the hash in this answer.
+        """
+
+        async def at_commit(snapshot: Snapshot) -> Page:
+            commit = snapshot.commit
+            _, mark, query = request.path.partition("?")
+            path = f"{commit.repository.api_path}/paths-info/{commit.revision}{mark}{query}"
+            moved = replace(route, reference=commit)
+            return await self._ask_paths_info(replace(request, path=path), moved)
+
+        ask = partial(self._ask_paths_info, request, route)
+        if route.reference.is_commit:
+            return await ask()
+        return await self._models.from_listing(route.reference, request.client, at_commit, ask)
+
+    async def _ask_paths_info(self, request: _Request, route: ApiRoute) -> Page:
         """A long list of paths is asked for in parts. Raises `Unverifiable` if that fails."""
-        request, route = await self._at_listed_commit(request, route)
         pages = []
         for body in split_paths_info(request.body or b""):
             part = replace(request, body=body)
@@ -245,23 +263,6 @@ class HubMirror:
         except (ValueError, RecursionError) as error:
             raise Unverifiable(f"the hub's answer to paths-info is no list: {error}") from error
         return Page(msgspec.json.encode([entry for each in lists for entry in each]))
-
-    async def _at_listed_commit(
-        self, request: _Request, route: ApiRoute
-    ) -> tuple[_Request, ApiRoute]:
-        """``paths-info`` of a branch at the commit whose files the node serves for that branch.
-
-        @huggingface/hub stores the bytes of its next GET under the hash in this answer.
-        """
-        if route.reference.is_commit:
-            return request, route
-        snapshot = await self._models.snapshot(route.reference, request.client, STALE_LISTING_S)
-        if snapshot is None:
-            return request, route
-        commit = snapshot.commit
-        _, mark, query = request.path.partition("?")
-        path = f"{commit.repository.api_path}/paths-info/{commit.revision}{mark}{query}"
-        return replace(request, path=path), replace(route, reference=commit)
 
     async def _page_or_listed(
         self, request: _Request, route: ApiRoute, listed: _FromListing
@@ -302,9 +303,7 @@ class HubMirror:
         if request.http.method == hdrs.METH_HEAD:
             return _head(request, route, found, headers)
         if route.reference != found.commit and "download" in request.http.query:
-            # Download managers send their further ranges to the URL that they were led to.
-            path = request.endpoint.raw_path.rstrip("/") + found.commit.file_path(found.file.path)
-            return web.Response(status=307, headers=headers | {hdrs.LOCATION: path})
+            return _redirect_to_commit(request, found, headers)
         return await self._files.get(request.http, found, headers)
 
     async def _forward_download(
@@ -405,6 +404,18 @@ def _may_hub_answer(
         return False
     is_same_request = isinstance(route, ApiRoute) or request.http.method == hdrs.METH_HEAD
     return not (is_same_request and error.status in DENIAL_STATUSES)
+
+
+def _redirect_to_commit(
+    request: _Request, found: ModelFile, headers: dict[str, str]
+) -> web.Response:
+    """Download managers send their further ranges there, so all are of one commit.
+
+    The path is relative, because a front end may hide its own prefix.
+    """
+    directory = posixpath.dirname(request.path.partition("?")[0])
+    path = posixpath.relpath(found.commit.file_path(found.file.path), directory)
+    return web.Response(status=307, headers=headers | {hdrs.LOCATION: path})
 
 
 def _head(

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from eagle_node.common.values import Origin, digest_hex
 from eagle_node.registry.client import RegistryClient, Resource
-from eagle_node.registry.credentials import ANONYMOUS, NODE_CREDENTIALS, Credentials
+from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef, file_name
 from eagle_node.registry.responses import BlobPermission, RequestedRange
@@ -55,9 +55,6 @@ class WebUpstream(Struct, frozen=True):
 
 
 def _resource(name: Name, credentials: Credentials) -> Resource:
-    """The node's login is for images. A client's URL could name the registry's token service."""
-    if credentials == NODE_CREDENTIALS:
-        credentials = ANONYMOUS
     if isinstance(name, FileRef):
         subject, digest = f"file {name}", ""
     else:

@@ -14,6 +14,7 @@ import pytest
 
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.download.resuming_stream import MAX_LIMITED_S
+from eagle_node.hub.models import STALE_LISTING_S
 from tests.integration.models.builders import FILES, MODEL, OLD, VERSIONS, WEIGHTS, ask, mirrors
 from tests.support import MIB, http
 from tests.support.hub import running_hub
@@ -111,14 +112,25 @@ async def test_hashes_and_files_of_a_branch_are_of_one_commit(tmp_path: Path) ->
         assert entry["size"] == len((await ask(host, f"main/{WEIGHTS}")).body)
 
 
-async def test_a_download_manager_is_led_to_the_commit(tmp_path: Path) -> None:
+async def test_a_listing_that_hangs_does_not_hold_up_the_hashes_of_a_branch(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 1) as here:
+        here.hub.refusals["tree"] = 0
+        url = f"{here.nodes[0].proxy_url}/hf/api/models/{MODEL}/paths-info/main"
+        began = monotonic()
+        assert (await http.request("POST", url, json={"paths": [WEIGHTS]})).json()
+        assert monotonic() - began < STALE_LISTING_S
+
+
+@pytest.mark.parametrize("path", [WEIGHTS, "onnx/small model+é.bin"])
+async def test_a_download_manager_is_led_to_the_commit(tmp_path: Path, path: str) -> None:
     """node-llama-cpp would join the ranges of two commits."""
     async with mirrors(tmp_path, 1) as here, aiohttp.ClientSession() as session:
         commit = here.hub.commit(MODEL, {})
         files = f"{here.nodes[0].proxy_url}/hf/{MODEL}/resolve"
-        async with session.get(f"{files}/main/{WEIGHTS}?download=true") as response:
-            assert str(response.url) == f"{files}/{commit}/{WEIGHTS}"
-            assert await response.read() == FILES[WEIGHTS]
+        async with session.get(f"{files}/main/{path}?download=true") as response:
+            assert response.history[0].headers["Location"].startswith("../")
+            assert response.url.human_repr() == f"{files}/{commit}/{path}"
+            assert await response.read() == FILES[path]
 
 
 @pytest.mark.parametrize("status", [503, 429, 403])

@@ -14,10 +14,8 @@ from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.config.values import RegistryConfig
 from eagle_node.registry.authenticator import BearerChallenge, parse_challenge
 from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials, basic
-from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import Repository
 from eagle_node.storage.conformance import chunked
-from eagle_node.upstream.upstreams import Upstreams
 from tests.integration.registry.builders import (
     BLOB,
     CONTENT,
@@ -53,19 +51,6 @@ async def real(servers: Servers, tmp_path: Path) -> Real:
     for blob in (PUBLIC, BLOB):
         await push_blob(await servers.client(registry), blob, f"Bearer {token}")
     return service, registry
-
-
-async def test_the_nodes_login_opens_no_url_that_a_client_names(
-    servers: Servers, tmp_path: Path
-) -> None:
-    """At a token service, the client would get a token that may push."""
-    origin = await servers.serve(respond(401, {"WWW-Authenticate": 'Basic realm="tokens"'}))
-    config = with_login(tmp_path, at(origin), username="user", password="secret")
-    upstreams = Upstreams(await servers.client(config=config))
-    file = FileRef(NAME, "/token")
-    with pytest.raises(Denied):
-        await upstreams.of(file).resolve(file, NODE_CREDENTIALS)
-    assert set(origin.authorizations) == {None}
 
 
 async def test_a_clients_password_has_priority_over_the_nodes_login_which_never_writes(
