@@ -35,7 +35,13 @@ from eagle_node.proxy.pulls import Pulls, ResponseProgress
 from eagle_node.proxy.tickets import Tickets
 from eagle_node.registry.authorization import AuthorizationCache
 from eagle_node.registry.client import RegistryClient
-from eagle_node.registry.credentials import Credentials, client_credentials
+from eagle_node.registry.credentials import (
+    ANONYMOUS,
+    NODE_CREDENTIALS,
+    Credentials,
+    client_credentials,
+)
+from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import BlobRef, oci_error
 from eagle_node.registry.redirects import ALLOW_PLAIN_STORAGE, Downgrade
 
@@ -75,7 +81,7 @@ class BlobHandler(Struct, frozen=True):
         If there is a ``registry``, cached answers are used only while it is unavailable.
         """
         note(blob.attributes)
-        credentials = credentials_of(request)
+        credentials = credentials_for_name(request, blob)
         if registry is not None:
             try:
                 size = await registry.size_at_registry(blob, credentials)
@@ -143,7 +149,7 @@ class BlobHandler(Struct, frozen=True):
 
     def _credentials_for(self, request: web.BaseRequest, blob: BlobRef) -> Credentials:
         named, credentials = self._tickets.use(request.query.get(_TICKET, "")) or (None, None)
-        return credentials if named == blob and credentials else credentials_of(request)
+        return credentials if named == blob and credentials else credentials_for_name(request, blob)
 
 
 def origin_to_ask(manager: DownloadManager, blob: BlobRef) -> str:
@@ -222,6 +228,12 @@ def credentials_of(request: web.BaseRequest) -> Credentials:
     if LOGIN in request:
         return request[LOGIN]
     return client_credentials(request.headers.get(hdrs.AUTHORIZATION))
+
+
+def credentials_for_name(request: web.BaseRequest, name: BlobRef | FileRef) -> Credentials:
+    """As `credentials_of`, but this node's login opens no URL: that could be a token service's."""
+    credentials = credentials_of(request)
+    return ANONYMOUS if name.url_path and credentials == NODE_CREDENTIALS else credentials
 
 
 def may_push(request: web.BaseRequest) -> bool:

@@ -31,7 +31,7 @@ from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.config.values import RegistryConfig
 from eagle_node.peer.protocol import Heartbeat
 from eagle_node.peer.remote_registry import FileResolverApi
-from eagle_node.proxy.blobs import credentials_of
+from eagle_node.proxy.blobs import credentials_for_name
 from eagle_node.registry.endpoints import registries_by_origin
 from eagle_node.registry.files import FetchedFile, FileDigest, FileRef, FileStore, TrustedDigest
 from eagle_node.registry.names import BadName, authority_of, oci_error, parse_registry
@@ -100,8 +100,9 @@ class ResolveHandler(Struct, frozen=True):
     async def _lines(self, request: web.BaseRequest, file: FileRef) -> AsyncGenerator[bytes]:
         trusted = await self.store.trusted(file.name)
         trust_new = request.query.get("accept") == "new"
+        credentials = credentials_for_name(request, file)
         try:
-            async with aclosing(self.resolver.resolve(file, credentials_of(request))) as replies:
+            async with aclosing(self.resolver.resolve(file, credentials)) as replies:
                 async for reply in replies:
                     if isinstance(reply, Heartbeat):
                         yield _line(received=reply.received)

@@ -17,16 +17,18 @@ import pytest
 
 from eagle_node.api.routes import PUBLIC_PATHS, ROUTES, SOCKET_FILE, SUMMARY_PATHS
 from eagle_node.common.local_sockets import UNPRIVILEGED_PORTS
+from eagle_node.common.values import digest_of
 from eagle_node.security.certificates import NodeIdentity
 from eagle_node.security.cluster_key import ClusterKeyFile
-from tests.integration.registry.builders import server_context
+from tests.integration.registry.builders import respond, server_context
 from tests.integration.runtimes.host import Host, containerd_config, host
 from tests.support import KIB, http, netns, write
 from tests.support.certificates import issue, trusted_ca
 from tests.support.images import files_image, push
 from tests.support.node import EAGLE_NODE, cluster_key, eagle_node
-from tests.support.origin import scripted_origin
+from tests.support.origin import NAME, scripted_origin
 from tests.support.process import CommandFailed, Process, run, running
+from tests.support.pulls import manifest_url
 from tests.support.site import site
 from tests.support.users import NOBODY, OTHER, as_user, public_directory
 from tests.support.waiting import until_value
@@ -367,3 +369,26 @@ async def test_only_root_writes_with_the_nodes_client_certificate(tmp_path: Path
             ):
                 assert await curl(NOBODY, "DELETE", target) == "403"
         assert origin.methods.count("DELETE") == 2
+
+
+async def test_the_nodes_login_opens_no_url_that_a_client_names(tmp_path: Path) -> None:
+    """At a token service the client would get a token that may push. No seeder gets it either."""
+    refuse = respond(401, {"WWW-Authenticate": 'Basic realm="tokens"'})
+    logins = write(tmp_path / "login.json", json.dumps({"auths": {NAME: {"auth": "dTpw"}}}))
+    async with scripted_origin(refuse) as origin:
+        flags = (*origin.flags, "--p2p-url-pattern=/files/", *cluster_key(tmp_path / "key"))
+        login = f"--docker-config={logins}"
+        async with (
+            eagle_node(tmp_path / "seeder", *flags, login) as seeder,
+            eagle_node(tmp_path / "host", *flags, login, *seeder.pins) as node,
+        ):
+            digest = digest_of(b"token")
+            query = f"url={origin.url}/token&digest={digest}"
+            for proxy in (seeder.proxy_url, node.proxy_url):
+                for method, path in (("POST", "resolve"), ("HEAD", "file"), ("GET", "file")):
+                    url = f"{proxy}/eagle/v1/{path}?{query}"
+                    await http.request(method, url, headers={"X-Eagle-Node": "1"})
+                await http.request("GET", f"{origin.url}/files/{digest[7:]}", proxy=proxy)
+            assert set(origin.authorizations) == {None}
+            await http.get(manifest_url(node, "latest"))
+            assert "Basic dTpw" in origin.authorizations
