@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import struct
 from collections.abc import AsyncIterator
@@ -147,17 +148,19 @@ def host_of(connection: socket.socket) -> str:
     return "an unknown host"
 
 
-def loopback_user(connection: socket.socket) -> int | None:
-    """The user at the other end of an open TCP connection on loopback; else None.
+def is_from_owner(connection: socket.socket) -> bool:
+    """Whether root or this process's user has opened a TCP connection on loopback.
 
-    Also None if that is this process: any client can make a proxy connect to itself.
+    This process itself does not count: any client can make a proxy connect to itself.
     """
-    own = {target for _, target in open_files("self")}  # first, because a thread may close one
     with suppress(OSError):
         other = _other_end(connection)
-        if own and other is not None and f"socket:[{other.inode}]" not in own:
-            return other.user
-    return None
+        if other is None or other.user not in (0, os.geteuid()):
+            return False
+        own = {target for _, target in open_files("self")}
+        is_own = not own or f"socket:[{other.inode}]" in own
+        return not is_own and _other_end(connection) == other  # a thread may have closed it
+    return False
 
 
 class _LocalSocket(NamedTuple):

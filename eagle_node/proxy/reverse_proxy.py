@@ -9,7 +9,6 @@ So it sends none, and its 401 says what to do instead.
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import Protocol
@@ -19,7 +18,7 @@ from msgspec import Struct
 from multidict import CIMultiDict
 from yarl import URL
 
-from eagle_node.common.accepted import loopback_user
+from eagle_node.common.accepted import is_from_owner
 from eagle_node.common.errors import Denied, Unavailable
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.response_body import sending
@@ -173,7 +172,7 @@ def _check_write(request: web.BaseRequest, endpoint: RegistryEndpoint) -> None:
     if request.method in READ_METHODS or endpoint.config.client_cert_file is None:
         return
     connection = request.get_extra_info("socket")
-    if connection is None or loopback_user(connection) not in (0, os.geteuid()):
+    if connection is None or not is_from_owner(connection):
         raise Denied(
             f"this node has a client certificate for {endpoint.name}, so only root on its host may "
             "write there through it; send the request to the registry itself",
