@@ -233,7 +233,7 @@ class HubMirror:
         return self._xet.token(request.http, str(request.endpoint), snapshot, request.client)
 
     async def _paths_info(self, request: _Request, route: ApiRoute) -> Page:
-        """That of a branch is asked at the commit whose files the node serves for the branch.
+        """Answer ``paths-info``. For a branch, ask at the commit whose files the node serves.
 
         @huggingface/hub stores the bytes of its next GET under the hash in this answer.
         """

@@ -72,7 +72,13 @@ from eagle_node.registry.responses import (
     validator_of,
     whole_size,
 )
-from eagle_node.registry.transport import RegistryRequest, Reply, Transport, end_to_end, of_read
+from eagle_node.registry.transport import (
+    RegistryRequest,
+    Reply,
+    Transport,
+    end_to_end,
+    headers_for_read,
+)
 from eagle_node.registry.waiting import PING_AFTER_S, Ask, Waiter, ping_of
 
 log = logging.getLogger(__name__)
@@ -309,7 +315,7 @@ class RegistryClient(RegistryApi):
         endpoint = self.endpoints.of(registry)
         path, _, query = path_and_query.partition("?")
         url = endpoint.url(path, without_ns(query))
-        headers = of_read(headers) if method in READ_METHODS else headers
+        headers = headers_for_read(headers) if method in READ_METHODS else headers
         headers = end_to_end(headers, *_NOT_FORWARDED)
         request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
         async with self._send(request, credentials, protection_space=path) as reply:
@@ -361,7 +367,7 @@ class RegistryClient(RegistryApi):
         endpoint = self.endpoints.of(registry)
         check_redirect(endpoint.base, url)
         is_for_token = url != endpoint.url("/v2/")
-        headers = headers if is_for_token else of_read(headers)
+        headers = headers if is_for_token else headers_for_read(headers)
         headers = end_to_end(headers, *_NOT_FORWARDED, "accept-encoding")
         request = RegistryRequest(
             endpoint, method, url, headers, body, named_by, is_for_token=is_for_token

@@ -616,7 +616,7 @@ def end_to_end(headers: Mapping[str, str], *others: str) -> CIMultiDict[str]:
     return CIMultiDict((key, value) for key, value in headers.items() if key.lower() not in dropped)
 
 
-def of_read(headers: Mapping[str, str]) -> CIMultiDict[str]:
+def headers_for_read(headers: Mapping[str, str]) -> CIMultiDict[str]:
     """Those of a client's ``headers`` that a read of a registry needs.
 
     Others, such as ``X-Forwarded-Host``, can change the token service in a registry's challenge.

@@ -223,7 +223,7 @@ class _Image:
             return errors[0]
         if self._have_bytes >= self._size:
             return ""
-        if self.blobs.keys() <= self.subject.configs:  # a later success with it is no pull
+        if self.blobs.keys() <= self.subject.configs:  # no layer was read after it
             return self._first_error
         if any(each.trace.is_preheat_cancelled for each in blobs):
             return "its preheat was cancelled"

@@ -139,10 +139,7 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
                 continue
             added.insert(0, first)
         if table is None:
-            ours += ["[[registry]]", f'prefix = "{name}"', f'location = "{name}"']
-            if (wider := _table_of(name, tables)) and wider.document.get("insecure"):
-                ours.append("insecure = true")
-            ours += _mirror_lines(added)
+            ours += _table_lines(name, _table_of(name, tables), added)
         elif _location_at_node(mirror.url, location) not in table.mirrors:
             after[table.path] = _with_mirror(after[table.path] or b"", table, added)
         at_node += [(each, _location_at_node(mirror.url, location)) for each in sources]
@@ -453,6 +450,16 @@ def _mirror_for_apptainer(name: str, table: _RegistryTable | None) -> Document |
         "insecure": bool(source.get("insecure")),
         "pull-from-mirror": "digest-only",
     }
+
+
+def _table_lines(
+    name: str, hidden: _RegistryTable | None, mirrors: Sequence[Document]
+) -> list[str]:
+    """A new table. It repeats ``insecure`` of the wider table that it hides."""
+    lines = ["[[registry]]", f'prefix = "{name}"', f'location = "{name}"']
+    if hidden is not None and hidden.document.get("insecure"):
+        lines.append("insecure = true")
+    return lines + _mirror_lines(mirrors)
 
 
 def _mirror_lines(mirrors: Sequence[Document]) -> list[str]:
