@@ -104,9 +104,16 @@ async def measure(options: argparse.Namespace, directory: Path) -> Report:
 
 
 def _turns(row: Row, options: argparse.Namespace) -> list[tuple[int, bool]]:
-    """The number of each run, and whether it is the other version's."""
+    """The number of each run, and whether it is the other version's.
+
+    The versions go first in turns, so that neither always has the same predecessor.
+    """
     versions = [False, True] if options.baseline and row.has_versions else [False]
-    return [(number, is_other) for number in range(1, options.runs + 1) for is_other in versions]
+    turns = []
+    for number in range(1, options.runs + 1):
+        turns += [(number, is_other) for is_other in versions]
+        versions.reverse()
+    return turns
 
 
 async def _add_run(samples: Samples, row: Row, trial: Trial) -> str:
