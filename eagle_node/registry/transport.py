@@ -439,7 +439,8 @@ class Transport:
                 return request, response
             response.release()
             target = next_url(seen, location, request.endpoint.config.plain_http_storage)
-            if not same_origin(request.url, target):
+            if not same_origin(request.url, target):  # a client's other headers may be credentials
+                request = replace(request, headers=headers_for_read(request.headers))
                 request = request.authorized(None)
             request = replace(request, url=target, named_by=response.sender)
             seen.append(target)

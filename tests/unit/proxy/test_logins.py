@@ -212,3 +212,37 @@ async def test_a_registry_that_needs_no_login_passes_no_wrong_password(tmp_path:
         assert [await check_by_password(proxy, each) for each in ({}, GUESS)] == [200, 401]
         is_down = True
         assert [await check_by_password(proxy, each) for each in ({}, GUESS)] == [200, 503]
+
+
+async def test_the_challenge_of_a_write_leads_no_password_of_others_away(tmp_path: Path) -> None:
+    """Some registries build the address of their token service from a client's headers."""
+    registry = Registry()
+
+    async def with_path_from_header(request: web.Request) -> web.StreamResponse:
+        if request.path == "/other":
+            return web.Response(status=401)
+        if (path := request.headers.get("X-Forwarded-Prefix")) is None:
+            return await registry(request)
+        challenge = f'Bearer realm="{request.url.with_path(path)}"'
+        return web.Response(status=401, headers={"WWW-Authenticate": challenge})
+
+    async with proxying(tmp_path, with_path_from_header) as proxy:
+        assert await pull(proxy, LOGIN) == 200
+        before = await realm(proxy)
+        headers = {**AGENT, **GUESS, "X-Forwarded-Prefix": "/other"}
+        assert (await proxy.get(PATH, "DELETE", **headers)).status == 401
+        registry.is_down = True
+        assert await realm(proxy) == before
+
+
+async def test_a_token_service_redirects_no_credentials_to_another_host(tmp_path: Path) -> None:
+    registry = Registry()
+
+    async def redirecting(request: web.Request) -> web.StreamResponse:
+        if request.path == "/token" and request.url.host != "localhost":
+            raise web.HTTPTemporaryRedirect(request.url.with_host("localhost"))
+        return await registry(request)
+
+    async with proxying(tmp_path, redirecting) as proxy:
+        assert await pull(proxy, {**LOGIN, "Cookie": "session=1"}) == 401
+        assert proxy.origin.requests[-1].headers["Host"].startswith("localhost")
