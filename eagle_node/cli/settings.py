@@ -27,7 +27,7 @@ from eagle_node.cli.output import print_json
 from eagle_node.cluster.virtual_ip import find_interface
 from eagle_node.common.errors import EagleError, StartError, Unavailable, UsageError
 from eagle_node.common.files import exists, is_directory, lock_file, write_atomically
-from eagle_node.common.text import without_secrets
+from eagle_node.common.text import value_without_secrets, without_secrets
 from eagle_node.config.config import OPTIONS, Config, Option
 from eagle_node.config.edit import toml_value, with_options
 from eagle_node.config.load import (
@@ -138,7 +138,7 @@ class ConfigFiles:
         self._update_planned()
         for path, text in self._planned.items():
             is_new = not exists(path)
-            is_secret = text != without_secrets(text)
+            is_secret = _has_secrets(text)
             template = None if is_new or is_secret else path
             try:
                 _make_directory(path.parent)
@@ -299,7 +299,13 @@ def _masked(value: Any) -> Any:
         return {key: _masked(each) for key, each in value.items()}
     if isinstance(value, list):
         return list(map(_masked, value))
-    return without_secrets(value) if isinstance(value, str) else value
+    return value_without_secrets(value) if isinstance(value, str) else value
+
+
+def _has_secrets(toml: str) -> bool:
+    """Whether a value or a comment has a password."""
+    values = tomllib.loads(toml)
+    return values != _masked(values) or toml != without_secrets(toml)
 
 
 def _check(files: ConfigFiles) -> None:

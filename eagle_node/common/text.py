@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from fractions import Fraction
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, quote
 
 MASK = "***"
 _MIN_SECRET = 8
@@ -36,15 +36,21 @@ _USER_INFO = re.compile(
 """``//user:password@``, also percent-encoded as part of another URL."""
 _PASSWORD = re.compile(
     rf"((?:://|(?<![^{_END}=,(])(?!(?:[\da-f]*:){{2}}[\da-f:.]*/\d{{1,3}}@))"
-    rf"[^{_END}/?#@:=]{{0,250}}:)(?!//)[^{_END}]{{1,1000}}@(?!sha\d)",
+    rf"[^{_END}/?#@:=]{{0,250}}:)(?!//)[^{_END}]{{1,1000}}@(?!sha\d+(?![\w.-]))",
     re.IGNORECASE,
 )
 """``user:password@`` without a scheme, or with a ``/``, ``?`` or ``#`` in the password, which no
 URL may have and people write. ``host:80/path@part`` looks the same, so what is before the colon
 stays. IPv6 addresses with an interface (``2001:db8::7/64@eth0``) and image digests are none."""
-_PARAMETER = re.compile(
-    rf"([?&;]|%3f|%26)([\w.-]{{1,40}})(=|%3d)(?:[^{_END}&%]|%(?!26|3f))++", re.IGNORECASE
+_SECRET_NAME = "|".join(
+    [*sorted(_SECRET_NAMES), *(rf"{each}[\w.-]{{0,40}}" for each in _SECRET_PREFIXES)]
 )
+_PARAMETER = re.compile(
+    rf"((?:[?&;]|%3f|%26)(?:{_SECRET_NAME})(?:(=)|%3d))"
+    rf"(?(2)[^{_END}&]++|(?:[^{_END}&%]|%(?!26))++)",
+    re.IGNORECASE,
+)
+"""A secret parameter, up to the next ``&``. In a percent-encoded URL, that is a ``%26``."""
 _AUTHORIZATION = re.compile(
     r"\b(basic|bearer)(\s{1,9})(?!auth|credential|token|realm|challenge)[\w+/=.~-]{6,}+",
     re.IGNORECASE,
@@ -78,7 +84,7 @@ def without_secrets(text: str) -> str:
     if "@" in text or "%40" in text:
         text = _PASSWORD.sub(rf"\1{MASK}@", _USER_INFO.sub(rf"\1{MASK}@", text))
     if "=" in text or "%3" in text:
-        text = _PARAMETER.sub(_masked, text)
+        text = _PARAMETER.sub(rf"\1{MASK}", text)
     if "asic" in text or "earer" in text or "BASIC" in text or "BEARER" in text:
         text = _AUTHORIZATION.sub(rf"\1\2{MASK}", text)
     for secret in _known:
@@ -86,9 +92,11 @@ def without_secrets(text: str) -> str:
     return text
 
 
-def _masked(found: re.Match[str]) -> str:
-    start, name, equals = found.group(1, 2, 3)
-    return f"{start}{name}{equals}{MASK}" if is_secret_parameter(name) else found.group()
+def value_without_secrets(value: str) -> str:
+    """As `without_secrets`, for an option's value. Quotes and blanks do not end a URL there."""
+    encoded = re.sub(f"[{_END}]", lambda found: quote(found.group()), value)
+    masked = without_secrets(encoded)
+    return without_secrets(value) if masked == encoded else masked
 
 
 def printable(text: str) -> str:

@@ -110,8 +110,18 @@ def test_the_shown_text_means_the_same_in_another_directory(cli: Cli, file: Path
     assert load({}, file=str(flat), environment={}) == load({}, file=str(file), environment={})
 
 
-def test_a_password_is_neither_shown_nor_open_to_other_users(cli: Cli, file: Path) -> None:
-    printed = cli("config set https-proxy http://me:s3cret@proxy") + cli("config show --json")
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "https-proxy http://me:s3cret@proxy",
+        "https-proxy http://me:s3cret's@proxy",
+        "lease-store etcd://me:<s3cret>@etcd:2379",
+    ],
+)
+def test_a_password_is_neither_shown_nor_open_to_other_users(
+    cli: Cli, file: Path, setting: str
+) -> None:
+    printed = cli(f"config set {setting}") + cli("config show --json")
     assert "s3cret" not in printed + cli("config show")
     (drop_in,) = file.parent.glob("conf.d/*")
     assert not drop_in.stat().st_mode & stat.S_IRWXO

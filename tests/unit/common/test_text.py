@@ -45,6 +45,10 @@ SECRET = "marked-s3cret"
         "{{'Authorization': 'Bearer {}'}}",
         "http://host/x?sig=%2B{}%3D",
         "postgresql://host/x?sslpassword={}",
+        "postgresql://host/x?password=%3F{}",
+        "postgresql://host/x?password=a%26{}&sslmode=require",
+        "/file?url=http://host/x?token={}",
+        "user:{}@sha1proxy:3128",
         "hf://user:{}@org/name",
         "hf://hf_{}@org/name",
     ],
@@ -87,7 +91,7 @@ def test_errors_quote_no_secrets() -> None:
 
 
 @pytest.mark.parametrize(
-    "piece", ["a:", "://", "?a=", "@", "://a:b", "%40", "%3a%2f%2fa:", "basic "]
+    "piece", ["a:", "://", "?a=", "@", "://a:b", "%40", "%3a%2f%2fa:", "basic ", "&x-amz-", "?sig="]
 )
 def test_masking_is_linear(piece: str) -> None:
     """The input is untrusted, and masking runs on the event loop."""
