@@ -193,7 +193,7 @@ class Config:
         values.PATH,
         "Docker's config.json with credentials for clients that send none: everyone who can "
         "reach the proxy can then use them (default: none)",
-        example='"/root/.docker/config.json"',
+        example='"/etc/eagle-node/docker-config.json"',
     )
     preheat_docker_config: tuple[Path, ...] = option(
         values.PATH,

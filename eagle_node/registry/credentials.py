@@ -8,6 +8,7 @@ import fnmatch
 import logging
 import os
 import re
+import shutil
 import signal
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -79,7 +80,7 @@ HELPER_TTL_S = 60.0
 """A helper's result is cached this long, because a process per blob is too expensive."""
 _MAX_HELPER_RESULTS = 1024
 _MIN_HELPER_AGE_S = 1.0
-"""Denials run a helper at most once in this time, because all layers of a pull fail together."""
+"""Denials and failures run a helper at most once in this time: all layers fail together."""
 _HUB_SERVER = "https://index.docker.io/v1/"
 """The name that credential helpers know Docker Hub by, from the days of the v1 protocol."""
 _HELPER = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9._-]*)?\Z")
@@ -215,6 +216,10 @@ def _helper_name(name: object) -> str:
     return name
 
 
+def _program_of(helper: str) -> str:
+    return f"docker-credential-{helper}"
+
+
 class DockerCredentials:
     """Finds a registry's login in the ``config.json`` at ``path``.
 
@@ -235,15 +240,20 @@ class DockerCredentials:
         self._helper_results = ExpiringDict[str, RegistryLogin | Unavailable | None](
             _MAX_HELPER_RESULTS, HELPER_TTL_S, clock=clock
         )
-        """Each registry's login from its helper, or the timeout of that."""
+        """Each registry's login from its helper, or the failure of that."""
         self._in_flight = SingleFlight[str, RegistryLogin | None]("credential helper")
 
     async def check_config(self) -> None:
-        """Log problems with the file at start-up."""
+        """Log problems with the file and its helpers at start-up."""
         try:
-            await self._current()
+            config = await self._current()
         except Unavailable as error:
             log.warning("%s (--docker-config)", error)
+            return
+        for helper in sorted({config.default_helper, *config.helpers.values()} - {""}):
+            if shutil.which(program := _program_of(helper)) is None:
+                text = "%s (--docker-config): %s is not in PATH, so pulls that need it fail"
+                log.warning(text, self._path, program)
 
     async def get(self, registry: str) -> RegistryLogin | None:
         """The node's login for ``registry``, used for clients without credentials."""
@@ -253,8 +263,7 @@ class DockerCredentials:
             try:
                 login = self._helper_results[registry]
             except KeyError:
-                login = await self._in_flight.run(registry, lambda: self._run(helper, registry))
-                self._helper_results[registry] = login
+                login = await self._in_flight.run(registry, lambda: self._ask(helper, registry))
         if isinstance(login, Unavailable):
             raise Unavailable(str(login))
         return login or config.login(registry)
@@ -314,8 +323,23 @@ class DockerCredentials:
             return version, None
         return version, self._path.read_text("utf-8")
 
+    async def _ask(self, helper: str, registry: str) -> RegistryLogin | None:
+        """Run a helper, and cache the outcome; a failure for as long as it has taken.
+
+        Otherwise each request of a pull would wait for a slow failure, also for a cached image.
+        """
+        began_at = monotonic()
+        try:
+            login = await self._run(helper, registry)
+        except Unavailable as error:
+            ttl_s = min(max(monotonic() - began_at, _MIN_HELPER_AGE_S), self._helper_timeout_s)
+            self._helper_results.set(registry, error, ttl_s=ttl_s)
+            raise
+        self._helper_results[registry] = login
+        return login
+
     async def _run(self, helper: str, registry: str) -> RegistryLogin | None:
-        program = f"docker-credential-{helper}"
+        program = _program_of(helper)
         server = _HUB_SERVER if registry == DOCKER_HUB else registry
         has_own_session = not os.isatty(0)  # at a terminal, it may ask for a passphrase
         kill = os.killpg if has_own_session else os.kill  # a child would keep the pipe open
@@ -334,11 +358,8 @@ class DockerCredentials:
             async with clock.timeout(self._helper_timeout_s):
                 output, _ = await process.communicate(server.encode())
         except TimeoutError:
-            timeout_s = self._helper_timeout_s
-            late = Unavailable(f"{program} gave no answer for {registry} within {timeout_s:g} s")
-            # Otherwise each request of a pull would wait so long, also for a cached image.
-            self._helper_results.set(registry, late, ttl_s=timeout_s)
-            raise late from None
+            within = f"within {self._helper_timeout_s:g} s"
+            raise Unavailable(f"{program} gave no answer for {registry} {within}") from None
         finally:
             if process.returncode is None:
                 with suppress(ProcessLookupError):

@@ -237,18 +237,29 @@ async def test_a_helper_that_fails_is_named_and_its_output_is_not_shown(
     assert "secret" not in str(caught.value)
 
 
-async def test_a_helper_that_hangs_in_a_child_is_waited_for_once(
-    config: Path, helper: Install
+@pytest.mark.parametrize(("failure", "reason"), [("sleep 3600", "no answer"), ("exit 1", "failed")])
+async def test_a_helper_that_fails_or_hangs_in_a_child_is_waited_for_once(
+    config: Path, helper: Install, failure: str, reason: str
 ) -> None:
-    hangs_once = "[ -e $0.ran ] || { touch $0.ran; sleep 3600; }"
-    helper(hangs_once + """; echo '{"Username": "u", "Secret": "s"}'""")
+    fails_once = f"[ -e $0.ran ] || {{ touch $0.ran; {failure}; }}"
+    helper(fails_once + """; echo '{"Username": "u", "Secret": "s"}'""")
     now = 0.0
     credentials = DockerCredentials(config, helper_timeout_s=1.0, clock=lambda: now)
     for _ in range(2):
-        with pytest.raises(Unavailable, match="no answer"):
+        with pytest.raises(Unavailable, match=reason):
             await credentials.get("a.test")
     now += 1.0
     assert await credentials.get("a.test") == basic("u", "s")
+
+
+async def test_a_missing_helper_is_logged_at_the_start(
+    config: Path, helper: Install, caplog: pytest.LogCaptureFixture
+) -> None:
+    helper("exit 1")
+    write(config, credsStore="test", credHelpers={"a.test": "absent", "b.test": ""})
+    await DockerCredentials(config).check_config()
+    (message,) = caplog.messages
+    assert "docker-credential-absent is not in PATH" in message
 
 
 async def test_a_helpers_answer_is_reused_for_a_while(config: Path, helper: Install) -> None:
