@@ -182,7 +182,8 @@ class Roots:
         swarm = self._swarm
         call.note_news(clock.now())  # a header with a body may have taken long to arrive
         self.answered_at = self.answered_at or monotonic()
-        swarm.peers.client.refusals.served(swarm.request.question, header.age_s)
+        refusals = swarm.peers.client.refusals
+        refusals.served(swarm.request.question, call.source.address, header.age_s)
         file = await swarm.begin(call.source, header)
         if call is not self._choice.call:
             return

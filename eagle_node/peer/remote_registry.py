@@ -238,7 +238,7 @@ class RegistryViaSeeder(Struct, frozen=True):
             return await self._ask_registry(request)
         if not response.stale:
             self.registry_client.health.reported_alive(question.registry, response.age_s)
-            refusals.served(question, response.age_s)
+            refusals.served(question, request.inquiry.answered_by, response.age_s)
             return response
         if response.rate_limited and refusals.is_final(question, _RATE_LIMIT):
             return response

@@ -72,6 +72,8 @@ class Inquiry(Struct):
     """Those that have not been asked yet."""
     refusal: Denied | None = None
     """The latest one that was not final."""
+    answered_by: Address | None = None
+    """The seeder that has given the latest answer."""
     own_timeout: NoResponse | None = None
     """That of this node, if it was asked as a seeder."""
 
@@ -113,6 +115,7 @@ class SeederCalls:
                 self._note_failure(inquiry, seeder, error)
                 continue
             self._record(seeder, question, "stale" if is_stale(answer) else "answered")
+            inquiry.answered_by = seeder
             if is_stale(answer):
                 self.refusals.seeder_failed(question, seeder, None)
             return answer
@@ -202,17 +205,21 @@ class Refusals:
             ttl_s = min(MAX_DENIAL_TTL_S, 2 * known.ttl_s)
         self._confirmed[key] = _Confirmed(refusal.status, now, ttl_s)
 
-    def served(self, question: Question, age_s: float = 0.0) -> None:
-        """The origin has served a seeder or this node, ``age_s`` ago.
+    def served(self, question: Question, node: Address | None = None, age_s: float = 0.0) -> None:
+        """The origin has served another ``node``, or else this one, ``age_s`` ago.
 
-        Seeders that have failed before that, or at about the same time, are told so.
+        Seeders that have failed before that, or at about the same time, are told so. If ``node``
+        is one of them, the origin has recovered, and none of them is at fault.
         """
         if not (self._failed or self._confirmed):
             return
         key = self._key(question)
         served_at = self._clock() - age_s
         self._confirmed.pop(key, None)
-        for seeder, failed_at in self._failed.pop(key, {}).items():
+        failed = self._failed.pop(key, {})
+        if node in failed:
+            return
+        for seeder, failed_at in failed.items():
             if -HEARTBEAT_S <= served_at - failed_at < RECENT_S:
                 reports = self._reports.get(seeder) or BoundedDict(MAX_REPORTED)
                 reports[question.registry] = served_at

@@ -247,6 +247,16 @@ async def test_a_seeder_is_told_only_if_the_registry_has_since_served_another_no
     assert node.calls.refusals.take_reports(SEEDERS[0]) == reports
 
 
+async def test_no_seeder_is_blamed_for_an_outage_that_has_ended() -> None:
+    """Its next failure would cost it the role, and the next outage needs its cache."""
+    node = Node(DOWN, DOWN, direct=DOWN)
+    await node.check()
+    node.now += 8
+    node.gateways[0].answer = ALLOWED
+    assert await node.check() == ALLOWED
+    assert not any(map(node.calls.refusals.take_reports, SEEDERS))
+
+
 @pytest.mark.parametrize(
     ("error", "outcome"), [(SILENT, "silent"), (DOWN, "failed"), (Unreachable("?"), "unreachable")]
 )
