@@ -46,6 +46,8 @@ class Reading(enum.Enum):
     """A client of this node reads. Its bytes are fetched."""
     FETCH = enum.auto()
     """Another node waits for the bytes, so they are fetched. In a window, uploads advance it."""
+    PREFETCH = enum.auto()
+    """A client will read the bytes after others. They are fetched after those that are awaited."""
     UPLOAD = enum.auto()
     """A peer reads. It gets what is here or on its way, and causes no fetch."""
 
@@ -441,7 +443,7 @@ class Window:
     def _ranges(self) -> list[ByteRange]:
         """The unread bytes of each cursor that the fetch of the whole blob is not for."""
         ranges = []
-        for cursor in self._fetching():
+        for cursor in sorted(self._fetching(), key=lambda each: each.kind is Reading.PREFETCH):
             stop = min(cursor.stop, self._ranges_stop(cursor))
             if cursor.offset < stop:
                 ranges.append(ByteRange(cursor.offset, stop))

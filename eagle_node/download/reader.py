@@ -158,7 +158,8 @@ class BlobReader:
         first = ByteRange(ranges[0].start, ranges[0].start + 1)
         try:
             for each in filter(file.missing, [first] if file.window.is_sliding else ranges):
-                self._unsent.append(file.window.cursor(Reading.FETCH, each))
+                kind = Reading.FETCH if each.start == first.start else Reading.PREFETCH
+                self._unsent.append(file.window.cursor(kind, each))
                 self._blob.download()
             if file.missing(first):
                 with suppress(TimeoutError, DiskFailure):

@@ -357,6 +357,15 @@ def test_a_late_reader_catches_up_with_the_whole_blob_unless_it_is_slow() -> Non
         assert window.wanted_ranges() == [ByteRange(4 * MIB, 32 * MIB)]
 
 
+def test_an_awaited_range_comes_before_those_that_a_client_reads_later() -> None:
+    """Otherwise one request for hundreds of ranges would hold up all other readers."""
+    _, window = window_with(64 * MIB, 0, allotted=64 * MIB)
+    later, awaited = ByteRange(0, MIB), ByteRange(8 * MIB, 9 * MIB)
+    window.cursor(Reading.PREFETCH, later)
+    window.cursor(Reading.CLIENT, awaited)
+    assert window.wanted_ranges() == [awaited, later]
+
+
 async def test_further_calls_for_a_whole_blob_wake_nobody(cache: BlobCache) -> None:
     """In a wave, each of a thousand calls would wake all others."""
     async with creating(cache, DATA) as file:
