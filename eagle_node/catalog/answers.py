@@ -239,19 +239,21 @@ class _Tags(Struct):
 
 
 async def _tags(query: DocumentQuery, images: _ByReference, ask_origin: AskOrigin) -> Manifest:
-    """The imported tags are added to the registry's last page."""
+    """Each page of the registry gets the imported tags that sort into it, also beyond ``n``."""
     tags = {reference for reference in images if ":" not in reference}
     tags.update(tag for each in images.values() for tag in each.content.tags)
     last = parse_qs(query.path.partition("?")[2]).get("last", [""])[0]
     tags = {tag for tag in tags if tag > last}
+    next_page = ""
     with suppress(EagleError, ValueError):
-        found = await ask_origin()
-        page = await Page.unpack(found)
-        if page.next:
-            return found
-        tags.update(msgspec.json.decode(page.body, type=_Tags).tags or ())
+        page = await Page.unpack(await ask_origin())
+        at_origin = msgspec.json.decode(page.body, type=_Tags).tags or []
+        if next_page := page.next:
+            page_end = max(at_origin, default="")
+            tags = {tag for tag in tags if tag < page_end}
+        tags.update(at_origin)
     listed = {"name": query.repository.name, "tags": sorted(tags)}
-    return await Page(msgspec.json.encode(listed)).pack()
+    return await Page(msgspec.json.encode(listed), next=next_page).pack()
 
 
 # Hubs. All files are described as being in LFS, so that each is named by its SHA-256.

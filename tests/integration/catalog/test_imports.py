@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 import msgspec
 import pytest
+from aiohttp import web
 from yarl import URL
 
 from eagle_node.api.client import ApiClient
@@ -23,6 +24,7 @@ from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
 from eagle_node.common.values import digest_of
 from eagle_node.peer.health import SILENCE_S
+from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.images import parse_platform
 from eagle_node.registry.responses import OCI_INDEX
 from eagle_node.security.cluster_key import ClusterKeyFile
@@ -112,6 +114,27 @@ async def test_runtimes_pull_what_real_tools_have_exported(
 
     async with podman(tmp_path / "podman", route) as client:
         assert await client.pull(exported["image"]) == saved["digest"]
+
+
+async def test_each_page_of_a_registrys_tags_has_the_imported_ones_that_sort_into_it(
+    tmp_path: Path, member: tuple[str, ...], image: Image
+) -> None:
+    async def pages(request: web.Request) -> web.Response:
+        if "last" in request.query:
+            return web.json_response({"tags": ["f", "h"]})
+        link = {"Link": f'<{request.path}?last=d>; rel="next"'}
+        return web.json_response({"tags": ["b", "d"]}, headers=link)
+
+    path = f"/v2/{REPOSITORY}/tags/list"
+    async with (
+        http.web_server(web.get(path, pages)) as url,
+        eagle_node(tmp_path / "node", *member, "--registry", f"{NAME}={url}") as node,
+    ):
+        for tag in "ce":
+            await imported(node, image.layout, f"{NAME}/{REPOSITORY}:{tag}")
+        first = await http.get(f"{node.proxy_url}{path}?ns={NAME}")
+        second = await http.get_json(f"{node.proxy_url}{next_link([first.headers['Link']])}")
+    assert (first.json()["tags"], second["tags"]) == (["b", "c", "d"], ["e", "f", "h"])
 
 
 async def test_only_an_imported_name_outlasts_its_deletion(
