@@ -26,13 +26,19 @@ from yarl import URL
 
 from eagle_node.catalog.contents import collect_image, descriptor_of, stored_manifest, subject_of
 from eagle_node.catalog.messages import Content, StoredManifest
-from eagle_node.cli.output import new_console
+from eagle_node.cli.output import new_console, print_notice
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
 from eagle_node.common.files import exists, is_regular_file, locked_directory, write_atomically
 from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import map_concurrently, monotonic
 from eagle_node.common.text import format_size
-from eagle_node.common.values import Digest, digest_hex, digest_of, parse_digest, short_digest
+from eagle_node.common.values import (
+    Digest,
+    digest_hex,
+    digest_of,
+    parse_digest,
+    short_digest,
+)
 from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.registry import images
 from eagle_node.registry.endpoints import next_link
@@ -579,6 +585,8 @@ class _ProxyManifests(Struct, frozen=True):
     repository: Repository
     is_wanted: Callable[[images.IndexEntry], bool]
     _skipped: set[str] = set()
+    _refusals: set[int] = set()
+    """The statuses that the user has been told of."""
 
     def note_children(self, body: bytes) -> None:
         """Skip what an index names for other platforms. Attestations are small, and stay."""
@@ -593,8 +601,9 @@ class _ProxyManifests(Struct, frozen=True):
         try:
             found = await self.fetcher.manifest(ImageReference(self.repository, reference))
         except Denied as error:
-            if error.status == 429:
+            if error.status != 404 and ":" in reference:  # a list or an index has named it
                 raise
+            self._note_absence(error)
             return None
         self.note_children(found.body)
         return stored_manifest(found.body, found.media_type)
@@ -602,18 +611,27 @@ class _ProxyManifests(Struct, frozen=True):
     async def referrers(self, subject: Digest) -> Sequence[Digest]:
         found: list[Digest] = []
         page = f"/v2/{self.repository.name}/referrers/{subject}"
-        for _ in range(_MAX_PAGES):
+        for number in range(_MAX_PAGES):
             url = URL(page, encoded=True).update_query(ns=self.repository.registry)
             try:
                 body, links = await self.fetcher.document(url.raw_path_qs)
             except Denied as error:  # the registry lacks this API; its clients use a tag
-                if error.status == 429:
+                if number > 0:
                     raise
+                self._note_absence(error)
                 return found
             found += [each.digest for each in images.index_entries(body) or ()]
             if not (page := next_link(links) or ""):
                 return found
         raise EagleError(f"{subject} has more than {_MAX_PAGES} pages of referrers")
+
+    def _note_absence(self, denial: Denied) -> None:
+        """Raises ``denial`` if it is a rate limit. Some registries refuse what they do not have."""
+        if denial.status == 429:
+            raise denial
+        if denial.status in (401, 403) and denial.status not in self._refusals:
+            self._refusals.add(denial.status)
+            print_notice(f"signatures and other referrers may be missing: {denial}")
 
 
 def _annotation(descriptor: object, *keys: str) -> object:
