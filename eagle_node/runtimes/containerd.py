@@ -16,7 +16,7 @@ an imported file in the place of the whole earlier one. Both read each file by i
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from glob import escape
 from itertools import chain
@@ -44,8 +44,9 @@ from eagle_node.security import trust_stores
 
 CONFIG = "/etc/containerd/config.toml"
 CERTS = "/etc/containerd/certs.d"
-_DEFAULT_ROOTS = (CERTS, "/etc/docker/certs.d")
-"""Where containerd looks from 2.2 on when ``config_path`` is not set (plugins/cri/images)."""
+_DOCKER_CERTS = "/etc/docker/certs.d"
+_DEFAULT_ROOTS = (CERTS, _DOCKER_CERTS)
+"""Where nerdctl looks, and containerd from 2.2 on without ``config_path`` (plugins/cri/images)."""
 _DEFAULT = "_default"
 """The directory that stands for all registries without one of their own."""
 _FROM_DEFAULT = b"# With a copy of _default/hosts.toml; `eagle-node mirror install` renews it.\n"
@@ -102,8 +103,8 @@ def install(files: HostFiles, mirror: Mirror, runtime: Runtime, backup: Backup) 
             after = as_new_file(content) if original(files, path) is None else content
             change = toml_blocks.change(files, path, runtime, after)
             plan.changes.append(replace(change, copy_of=source))
-    if _DEFAULT in contents and files.has_program("nerdctl"):
-        plan.changes.extend(_copies_for_nerdctl(files, roots[0], contents))
+    if files.has_program("nerdctl"):
+        _plan_for_nerdctl(files, roots, contents, mirror.url, plan)
     planned = {each.path for each in plan.changes}
     for _, path in hosts_files(files, roots[0]):
         if _is_for_nerdctl(files, path) and path not in planned:
@@ -118,6 +119,61 @@ def as_new_file(content: bytes, *first_lines: str) -> bytes:
     return toml_blocks.appended(None, [*first_lines, *lines])
 
 
+def _plan_for_nerdctl(
+    files: HostFiles,
+    roots: Sequence[str],
+    contents: Mapping[str, bytes],
+    url: str,
+    plan: InstallPlan,
+) -> None:
+    """Keep the settings that ``contents``, the planned files by registry, hide from nerdctl.
+
+    CRI reads a copy too, for images that are named with port 443. So only CAs are copied from a
+    directory that CRI does not read: no pod may get Docker's client certificate.
+    """
+    copied = dict(contents) if _DEFAULT in contents else {}
+    hidden = _hidden_in_dockers_directory(files, roots, contents)
+    for name, content in hidden.items():
+        directory = f"{_DOCKER_CERTS}/{name}"
+        settings = toml_blocks.parse(content, directory)
+        if settings.keys() == {"host"} and table(settings, "host").keys() == {url}:
+            continue  # the planned file has the same
+        if settings.keys() == {"ca"} and _needs_copy(name, {*contents, *hidden}):
+            copied[name] = content
+            text = f"nerdctl bypasses the node for {name}: its CA is only in {directory}"
+        else:
+            text = f"nerdctl does not read {directory}: the mirror's files in {CERTS} hide it"
+        plan.notes.append(
+            f"{text}; to change that, copy that directory to {CERTS}, where it also counts for "
+            "Kubernetes, and run this again"
+        )
+    plan.changes.extend(_copies_for_nerdctl(files, roots[0], copied))
+
+
+def _hidden_in_dockers_directory(
+    files: HostFiles, roots: Sequence[str], planned: Collection[str]
+) -> dict[str, bytes]:
+    """The settings that nerdctl took from Docker's directory, and that ``planned`` ones hide."""
+    hidden: dict[str, bytes] = {}
+    if roots[0] != CERTS:
+        return hidden
+    with suppress(MirrorError):  # that directory may be closed to this user
+        for name in filter(is_registry, _directories(files, _DOCKER_CERTS)):
+            is_planned = name in planned or _DEFAULT in planned
+            if not is_planned or find_hosts(files, roots, name)[2]:
+                continue
+            directory = f"{_DOCKER_CERTS}/{name}"
+            source = f"{directory}/hosts.toml"
+            if content := original(files, source) or hosts_toml_from_certificates(files, directory):
+                hidden[name] = _with_absolute_paths(content, source)
+    return hidden
+
+
+def _needs_copy(name: str, names: Collection[str]) -> bool:
+    """Whether nerdctl looks for ``NAME:443`` first, and that is not among ``names``."""
+    return ":" not in name and name not in (_DEFAULT, "docker.io") and f"{name}:443" not in names
+
+
 def _copies_for_nerdctl(
     files: HostFiles, root: str, contents: Mapping[str, bytes]
 ) -> Iterator[Change]:
@@ -127,9 +183,9 @@ def _copies_for_nerdctl(
     CA and server (findings/nerdctl-default-hosts-hide-a-registrys-own.sh).
     """
     for name, content in contents.items():
-        with_port = f"{name}:443"
-        if ":" in name or name in (_DEFAULT, "docker.io") or with_port in contents:
+        if not _needs_copy(name, contents):
             continue
+        with_port = f"{name}:443"
         source = f"{root}/{name}/hosts.toml"
         path = f"{root}/{directory_names(with_port)[0]}/hosts.toml"
         copy = as_new_file(_with_absolute_paths(content, source), _FOR_NERDCTL)

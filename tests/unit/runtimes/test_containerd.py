@@ -319,3 +319,33 @@ def test_a_registry_with_the_port_takes_the_place_of_the_copy(
     mirrored = containerd.mirrored(HostFiles(tmp_path), DEFAULT_PROXY, Runtime.CONTAINERD)
     assert "r.example:443" in mirrored
     assert len(list(tmp_path.glob(f"{CERTS[1:]}/*443*"))) == 1
+
+
+ONLY_CERTS = {NERDCTL: "", CONFIG: f'{REGISTRY}config_path = "{CERTS}"\n'}
+
+
+@pytest.mark.parametrize("registries", [(), ("r.example",)])
+def test_nerdctl_keeps_a_ca_that_containerd_does_not_read(registries: tuple[str, ...]) -> None:
+    ca = f"{DOCKER}/r.example/ca.crt"
+    texts = written(planned(ONLY_CERTS | {ca: ""}, *registries))
+    assert tomllib.loads(texts.pop(f"{CERTS}/r.example_443_/hosts.toml")) == {"ca": [ca]}
+    assert texts == written(planned(ONLY_CERTS, *registries))
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "has_note"),
+    [
+        ("r.example:5000/ca.crt", "", True),
+        ("r.example/client.cert", "", True),
+        ("r.example/hosts.toml", "skip_verify = true", True),
+        ("r.example/hosts.toml", f'[host."{DEFAULT_PROXY}"]', False),
+    ],
+)
+def test_containerd_gets_no_other_setting_for_the_sake_of_nerdctl(
+    path: str, text: str, has_note: bool
+) -> None:
+    plan = planned(ONLY_CERTS | {f"{DOCKER}/{path}": text})
+    assert list(written(plan)) == [DEFAULT]
+    assert any(f"nerdctl does not read {DOCKER}/r.example" in x for x in plan.notes) == has_note
+    moved = planned(ONLY_CERTS | {f"{root}/{path}": text for root in (CERTS, DOCKER)})
+    assert not any("nerdctl" in note for note in moved.notes)
