@@ -13,7 +13,8 @@ other clients skip that one when they pull by tag.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from posixpath import basename, dirname
 
 from msgspec import Struct
@@ -50,6 +51,8 @@ _CERTIFICATES = (
     "/etc/docker/certs.d",
 )
 """Directories with one per registry, as root's clients search them (containers-certs.d(5))."""
+_MAX_UNTRUSTED_DOTS = 500
+"""In a user's file. tomllib needs 8 s and 400 MB for 64 KiB of long dotted keys."""
 _APPTAINER_CONFIG = "/etc/apptainer/apptainer.conf"
 _APPTAINER_NOTE = (
     "apptainer reads these files too, and cannot fall back from a mirror, so it does not use the "
@@ -343,6 +346,34 @@ def mirrored(files: HostFiles, url: str, runtime: Runtime) -> dict[str, str]:
         for prefix, table in _current_tables(files).items()
         if _location_at_node(url, table.served_location(url)) in table.mirrors
     }
+
+
+def hiding_files(
+    main: Mapping[str, bytes], drop_ins: Mapping[str, bytes], prefixes: Collection[str], url: str
+) -> list[str]:
+    """The paths of a user's files that hide the mirror at ``url`` of ``prefixes``, or of a part.
+
+    ``main`` is that user's ``registries.conf``, if there is one. It replaces the system's files.
+    """
+    tables = _untrusted_tables({**main, **drop_ins}).values()
+    if main:
+        return [] if any(table.has_node(url) for table in tables) else list(main)
+    return [
+        table.path
+        for table in tables
+        if not table.has_node(url)
+        and any(f"{table.prefix}/".startswith(f"{each}/") for each in prefixes)
+    ]
+
+
+def _untrusted_tables(contents: Mapping[str, bytes]) -> dict[str, _RegistryTable]:
+    """The last table of each prefix. A file that is invalid, or slow to parse, has none."""
+    tables: dict[str, _RegistryTable] = {}
+    for path, content in contents.items():
+        if content.count(b".") <= _MAX_UNTRUSTED_DOTS:
+            with suppress(MirrorError):
+                tables |= _effective_tables({path: content})
+    return tables
 
 
 def locations(files: HostFiles, url: str) -> dict[str, str]:

@@ -151,20 +151,20 @@ def _check_podman_user(files: HostFiles, directory: str, url: str) -> Iterator[F
         return
     if not (mirrored := registries_conf.mirrored(files, url, Runtime.PODMAN)):
         return
-    main = files.glob(f"{escape(directory)}/registries.conf")
-    drop_ins = files.glob(f"{escape(directory)}/registries.conf.d/*.conf")[:_MAX_DROP_INS]
-    contents = {path: files.read_untrusted(path) for path in (*main, *drop_ins)}
-    has_node = any(url.partition("://")[2].encode() in each for each in contents.values())
-    names = [f'"{name}"'.encode() for name in mirrored]
-    overriding = [path for path in drop_ins if any(name in contents[path] for name in names)]
-    if not has_node and (paths := main or overriding):
+    main = _read_all(files, f"{escape(directory)}/registries.conf")
+    drop_ins = _read_all(files, f"{escape(directory)}/registries.conf.d/*.conf")
+    if paths := registries_conf.hiding_files(main, drop_ins, mirrored, url):
         text = f"{printable(paths[0])} hides the node from that user's podman"
         remedy = f"move its settings to {registries_conf.DIRECTORY}, and run mirror install again"
         yield warning(Runtime.PODMAN, text, remedy)
     policies = files.glob(f"{escape(directory)}/policy.json")
     signing = files.glob(f"{escape(directory)}/registries.d/*.yaml")
     signing += [path for path in policies if b"signedBy" in files.read_untrusted(path)]
-    if signing and (has_node or not main):
+    if signing and main.keys().isdisjoint(paths):
         text = f"with {printable(signing[0])}, pulls that need a signature may fail at the node"
         remedy = "move its settings to /etc/containers, and run mirror install again"
         yield warning(Runtime.PODMAN, text, remedy)
+
+
+def _read_all(files: HostFiles, pattern: str) -> dict[str, bytes]:
+    return {path: files.read_untrusted(path) for path in files.glob(pattern)[:_MAX_DROP_INS]}

@@ -12,6 +12,7 @@ from eagle_node.runtimes.system_files import DEFAULT_PROXY, Daemon, HostFiles, R
 from tests.unit.runtimes.files import ALL, MemoryFiles, installed, write
 
 OWN = "/home/a[b]/.config/containers"
+DROP_IN = f"{OWN}/registries.conf.d/a.conf"
 HUB = '[[registry]]\nlocation = "docker.io"\n'
 WITH_NODE = f'{HUB}[[registry.mirror]]\nlocation = "127.0.0.1:32/docker.io"\n'
 
@@ -55,6 +56,15 @@ def test_a_containerd_with_another_file_is_unmanaged_unless_its_parent_writes_th
         ({f"{OWN}/registries.conf.d/a.conf": HUB}, "a.conf hides the node"),
         ({f"{OWN}/registries.d/a.yaml": ""}, "a.yaml, pulls that need a signature"),
         ({f"{OWN}/policy.json": '"signedBy"'}, "policy.json, pulls that need a signature"),
+        ({DROP_IN: HUB.replace('"', "'")}, "a.conf hides the node"),
+        ({DROP_IN: HUB.replace("docker.io", "docker.io/team")}, "a.conf hides the node"),
+        ({DROP_IN: WITH_NODE.replace(":32/", ":32000/")}, "a.conf hides the node"),
+        ({DROP_IN: "[", f"{OWN}/registries.conf.d/b.conf": HUB}, "b.conf hides the node"),
+        ({f"{OWN}/registries.conf": "# 127.0.0.1:32"}, "registries.conf hides the node"),
+        ({DROP_IN: WITH_NODE}, None),
+        ({DROP_IN: f"{HUB}{'a.' * 900}a = 1"}, None),
+        ({DROP_IN: 'unqualified-search-registries = ["docker.io"]'}, None),
+        ({DROP_IN: '[[registry]]\nprefix = "*.io"\n'}, None),
         ({f"{OWN}/registries.conf": "", f"{OWN}/registries.d/a.yaml": ""}, "hides the node"),
         ({f"{OWN}/registries.conf": WITH_NODE}, None),
         ({f"{OWN}/registries.conf.d/a.conf": '[[registry]]\nlocation = "r.example"\n'}, None),
