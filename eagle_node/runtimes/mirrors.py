@@ -272,10 +272,11 @@ def _sharing_files(runtimes: Iterable[Runtime]) -> set[Runtime]:
 
 
 def _without_mirror(files: HostFiles, path: str, current: bytes, backup: Backup) -> bytes | None:
+    """A file without our part. If this user may not read its copy, the marks in it decide."""
     backed_up = backup.get(path)
     if path in docker.OWN_FILES:
         return None
-    if backed_up is not None and backed_up.after == sha256(current):
+    if backed_up is not None and backed_up.is_readable and backed_up.after == sha256(current):
         return backed_up.before
     if path == docker.CONFIG:
         return docker.original(files, backup)

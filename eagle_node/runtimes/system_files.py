@@ -220,6 +220,11 @@ class BackedUpFile(Struct, frozen=True):
     """`sha256` of what we wrote."""
 
     @property
+    def is_readable(self) -> bool:
+        """Whether this user may read `before`."""
+        return not isinstance(self.copy, MirrorError)
+
+    @property
     def before(self) -> bytes | None:
         """Its content without us; None: there was no file. Raises `MirrorError`."""
         if isinstance(self.copy, MirrorError):

@@ -139,15 +139,17 @@ def test_a_permission_error_suggests_root() -> None:
 
 
 def test_a_plain_user_can_plan_for_a_runtime_that_needs_no_backup() -> None:
-    """``mirror check`` does. Only root may read the copies."""
+    """``mirror check`` does. Only root may read the copies, but TOML files mark our part."""
     with short_directory() as root:
         root.chmod(0o755)
         write(root, DAEMON, "{}")
+        write(root, f"{registries_conf.DIRECTORY}/a.conf", '[[registry]]\nlocation = "quay.io"\n')
+        write(root, containerd.CONFIG, "version = 2\n")
         installed(root)
         files = HostFiles(root)
         with as_nobody():
             backup, _ = read_backup(files)
-            assert not install(files, [Runtime.PODMAN], Mirror(), backup).needed
+            assert not install(files, [Runtime.PODMAN, Runtime.CONTAINERD], Mirror(), backup).needed
             with pytest.raises(MirrorError, match="denied; run this command as root"):
                 install(files, [Runtime.DOCKER], Mirror(), backup)
 
