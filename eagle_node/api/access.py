@@ -23,8 +23,11 @@ _PUBLIC_SUBJECTS = (
 """Problems with these subjects name no image, model or file of a user. Any other one may."""
 _UCRED = struct.Struct("iII")
 """Process, user and group; see unix(7)."""
-_HIDDEN = "the details need root"
-_HIDDEN_REMEDY = "to see them: sudo eagle-node status"
+_HIDDEN = "the details are not shown"
+_HIDDEN_REMEDY = (
+    "to see them, run eagle-node status as root; if a user runs the node, add its --config, or run "
+    "it as that user"
+)
 
 
 class Access(enum.IntEnum):

@@ -315,6 +315,18 @@ async def test_a_users_node_is_steered_by_that_user(public: Path) -> None:
     assert not (data / SOCKET_FILE).exists()
 
 
+async def test_root_is_told_how_to_see_all_of_a_users_node(public: Path) -> None:
+    data = public / "data"
+    config = write(public / "config.toml", f'data-dir = "{data}"')
+    program = as_user(OTHER, *EAGLE_NODE)
+    async with netns.network(["a"]) as net, default_node(data, net["a"], program=program):
+        shown = " ".join((await command(net["a"], "status")).split())
+        assert "the node's user, or its --config" in shown
+        assert "sudo" not in shown
+        status = json.loads(await command(net["a"], "status", "--json", f"--config={config}"))
+        assert status["restricted"] is False
+
+
 async def test_a_token_opens_the_default_port(tmp_path: Path) -> None:
     token = f"--api-token-file={write(tmp_path / 'token', 'secret')}"
     async with netns.network(["a"]) as net, default_node(tmp_path / "a", net["a"], token):

@@ -6,6 +6,7 @@ Colour is never the only signal: states have a glyph, and parts of bars a patter
 from __future__ import annotations
 
 import enum
+import os
 import re
 from collections.abc import Iterable, Sequence
 from itertools import chain, groupby
@@ -17,8 +18,12 @@ from rich.cells import cell_len, set_cell_size
 from eagle_node.api.schema import ClusterSummary, ServedFrom
 from eagle_node.common.text import format_size
 
-RESTRICTED = "names of images and models, and all changes, need root: use sudo"
-"""What a user is told who gets only the node's summary."""
+RESTRICTED = (
+    "names and changes need the node's user, or its --config"
+    if os.geteuid() == 0
+    else "names of images and models, and all changes, need root: use sudo"
+)
+"""What a user is told who gets only the node's summary. Root does at another user's node."""
 NEEDS_ROOT = "not shown: this needs root"
 """In place of a list that such a user does not get."""
 
