@@ -177,7 +177,7 @@ class Parts:
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
         self.own.find_own_entries(self.role_names.is_local)
         self.health = PeerHealth(self.own.is_member)
-        self.tracer = await self._open_tracer() if config.otlp_endpoint else None
+        self.tracer = await self._open_wanted_tracer()
         self.cache = BlobCache(config, config.data_dir / "cache", self.metrics)
         self.images = KnownImages(self.cache.space.has_pin)
         saved = SavedState(config.data_dir / "saved.sqlite", self.images, self.metrics, identifier)
@@ -453,6 +453,27 @@ class Parts:
             level = logging.INFO if isinstance(cause, PermissionError) else logging.WARNING
             text = "cannot listen on %s: %s; runtimes reach this node only at %s"
             log.log(level, text, address, reason, self.config.proxy_listen)
+
+    async def _open_wanted_tracer(self) -> Tracer | None:
+        """None without traces. Raises `UsageError` only if the node's own option asks for them.
+
+        A standard variable may be inherited, and meant for other programs.
+        """
+        variable = self.config.otlp_variable
+        if self.config.otlp_endpoint:
+            try:
+                return await self._open_tracer()
+            except UsageError as error:
+                if not variable:
+                    raise
+                reason = str(error)
+        elif variable:  # its value may hold a password
+            reason = "it is not a base URL; write http://host:4318 or https://host:4318"
+        else:
+            return None
+        remedy = "OTEL_TRACES_EXPORTER=none ends this warning"
+        log.warning("%s is ignored, so the node sends no traces: %s; %s", variable, reason, remedy)
+        return None
 
     async def _open_tracer(self) -> Tracer:
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -40,12 +41,19 @@ async def open_tracing(endpoint: str, about: Mapping[str, str]) -> AsyncIterator
     invalid.
     """
     logging.getLogger("opentelemetry.util.re").addFilter(_without_header)
+    queue = None
     try:
         exporter = _Exporter(endpoint)
         queue = BatchSpanProcessor(exporter)
         tracer = Tracer(queue, about)
-    except ValueError as error:
-        raise UsageError(f"OpenTelemetry's variables (OTEL_…) are wrong: {error}") from error
+    except (ValueError, StopIteration) as error:  # the latter for a provider that is not installed
+        if queue is not None:
+            queue.shutdown()  # type: ignore[no-untyped-call]
+        names = ", ".join(sorted(name for name in os.environ if name.startswith("OTEL_")))
+        raise UsageError(
+            f"OpenTelemetry refuses a variable ({str(error) or 'unknown provider'}); correct or "
+            f"unset it, among {names}"
+        ) from error
     library = logging.getLogger("opentelemetry")  # it logs every failure; `_Exporter` only changes
     library.propagate = False
     library.handlers = [logging.NullHandler()]

@@ -467,6 +467,11 @@ class Config:
     """Whether the node runs discovery, gossip and elections; set by `load`."""
     other_registries: values.RegistryConfig = values.NO_SETTINGS
     """Mirrors and rules of the registries that are not in ``registry``; set by `load`."""
+    otlp_variable: str = ""
+    """The standard variable that asks for traces, if no option does; set by `load`.
+
+    ``otlp_endpoint`` is empty if its value is invalid.
+    """
 
     @property
     def uses_bittorrent(self) -> bool:

@@ -45,12 +45,13 @@ CLUSTER = "the cluster"
 TABLE_OPTIONS = ("registry", "keep")
 """Their entries have names, and may be tables."""
 _STANDARD_VARIABLES = {
-    "otlp-endpoint": ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"),
     "https-proxy": ("HTTPS_PROXY", "https_proxy"),
     "http-proxy": ("HTTP_PROXY", "http_proxy"),
     "no-proxy": ("NO_PROXY", "no_proxy"),
 }
-"""Those of OpenTelemetry, curl and Go. The last non-empty one wins."""
+"""Those of curl and Go. The last non-empty one wins."""
+_OTLP_VARIABLES = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
+"""The first non-empty one wins."""
 _SERVER_KEYS = {
     "url": values.REGISTRY_URL,
     **dict.fromkeys(("ca-file", "client-cert-file", "client-key-file"), values.PATH),
@@ -109,6 +110,8 @@ def load(
     for name, value in fields.items():
         if isinstance(value, values.Percentage):
             fields[name] = disk_bytes(value, settings["data-dir"])
+    if all(each.source in _OTLP_VARIABLES for each in deciding_layers(layers, "otlp-endpoint")):
+        fields["otlp_variable"] = _otlp_variable(environment)
     config = Config(**fields)
     _check_options(config)
     return _with_roles(_with_other_registries(config))
@@ -132,20 +135,23 @@ def read_layers(
     settings = _host_defaults(environment)
     for layer in own:
         settings.update(layer.values)
-    layers = _from_variables(_standard_variables(environment), environment)
+    layers = _from_variables(_STANDARD_VARIABLES, environment)
+    if variable := _otlp_variable(environment):
+        with suppress(UsageError):  # it may be meant for other programs; the node warns of it
+            layers += _from_variables({"otlp-endpoint": [variable]}, environment)
     if "cluster-key-file" in settings:
         data_dir = settings["data-dir"]
         layers.append(_from_cluster(shared or read_settings(data_dir), data_dir))
     return [*layers, *own]
 
 
-def _standard_variables(environment: Mapping[str, str]) -> Mapping[str, Sequence[str]]:
-    """Those that apply. OpenTelemetry's endpoint may be there for metrics and logs alone."""
+def _otlp_variable(environment: Mapping[str, str]) -> str:
+    """The variable that names a collector for traces. One may be there for metrics alone."""
     exporters = (environment.get("OTEL_TRACES_EXPORTER") or "otlp").lower()
     is_disabled = environment.get("OTEL_SDK_DISABLED", "").lower() == "true"
     if is_disabled or "otlp" not in exporters:
-        return {**_STANDARD_VARIABLES, "otlp-endpoint": ()}
-    return _STANDARD_VARIABLES
+        return ""
+    return next((name for name in _OTLP_VARIABLES if environment.get(name, "").strip()), "")
 
 
 def files_of(path: Path, planned: Iterable[Path] = ()) -> list[Path]:

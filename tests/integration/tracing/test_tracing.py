@@ -15,7 +15,7 @@ from aiohttp import web
 from tests.support import MIB, http
 from tests.support.certificates import issue
 from tests.support.collector import Collector, Span, collector
-from tests.support.node import ANY_PORT, Node
+from tests.support.node import ANY_PORT, EAGLE_NODE, Node
 from tests.support.origin import Behaviour, Origin, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import blob_url, pull_blob
@@ -30,6 +30,7 @@ CALLER = "00f067aa0ba902b7"
 PARENT = f"00-{TRACE}-{CALLER}-01"
 SOON = {"OTEL_BSP_SCHEDULE_DELAY": "50", "OTEL_EXPORTER_OTLP_HEADERS": "x-tenant=blue"}
 QUICK = SOON | {"OTEL_EXPORTER_OTLP_TIMEOUT": "0.5"}
+NOWHERE = "http://127.0.0.1:1"
 MAIN = "from eagle_node.cli.main import main; sys.exit(main(sys.argv[1:]))"
 WITHOUT_EXTRA = (sys.executable, "-c", f"import sys; sys.modules['opentelemetry'] = None; {MAIN}")
 
@@ -165,15 +166,33 @@ async def test_a_hanging_collector_blocks_neither_pulls_nor_shutdown(here: Site[
         assert await node.terminate() == 0
 
 
-@pytest.mark.parametrize("by_flag", [True, False])
-async def test_a_node_without_the_extra_says_what_to_install(tmp_path: Path, by_flag: bool) -> None:
-    argv = [*WITHOUT_EXTRA, "run", "--data-dir", str(tmp_path), *ANY_PORT]
-    url = "http://127.0.0.1:1"
-    env = {} if by_flag else {"OTEL_EXPORTER_OTLP_ENDPOINT": url}
+@pytest.mark.parametrize(
+    ("program", "url", "env", "said"),
+    [
+        (WITHOUT_EXTRA, NOWHERE, {}, "pip install 'eagle-node[otel]'"),
+        (EAGLE_NODE, NOWHERE, {"OTEL_BSP_MAX_QUEUE_SIZE": "256"}, "OTEL_BSP_MAX_QUEUE_SIZE"),
+        (EAGLE_NODE, NOWHERE, {"OTEL_SPAN_LINK_COUNT_LIMIT": "x"}, "OTEL_SPAN_LINK_COUNT_LIMIT"),
+        (EAGLE_NODE, "collector:4317", {}, "is not a base URL"),
+        (EAGLE_NODE, "http://user:s3cr3t@collector", {}, "is not a base URL"),
+    ],
+)
+async def test_traces_that_cannot_start_stop_a_node_only_if_its_own_option_asks_for_them(
+    here: Site[Origin],
+    tmp_path: Path,
+    program: tuple[str, ...],
+    url: str,
+    env: dict[str, str],
+    said: str,
+) -> None:
+    argv = [*program, "run", "--data-dir", str(tmp_path / "data"), *ANY_PORT]
     with pytest.raises(CommandFailed, match="status 2") as caught:
-        await run([*argv, "--otlp-endpoint", url] if by_flag else argv, env=env)
-    assert "pip install 'eagle-node[otel]'" in str(caught.value)
-    assert "--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT)" in str(caught.value)
+        await run([*argv, "--otlp-endpoint", url], env=env)
+    assert said in str(caught.value)
+    node = await here.node("a", program=program, env=env | {"OTEL_EXPORTER_OTLP_ENDPOINT": url})
+    await pull_blob(node, here.registry.add_random(MIB))
+    assert "OTEL_EXPORTER_OTLP_ENDPOINT is ignored" in node.log()
+    assert said in node.log()
+    assert "s3cr3t" not in node.log()
 
 
 async def test_a_node_without_tracing_needs_no_opentelemetry(here: Site[Origin]) -> None:

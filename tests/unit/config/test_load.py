@@ -93,6 +93,15 @@ def test_the_standard_endpoint_for_traces_wins_over_the_general_one() -> None:
     assert loaded("", None, **standard).otlp_endpoint == "http://traces/otlp"
 
 
+def test_an_invalid_standard_endpoint_for_traces_is_no_error() -> None:
+    general = "OTEL_EXPORTER_OTLP_ENDPOINT"
+    traces = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
+    assert loaded("", None, **{general: "a:4317", traces: "http://b"}).otlp_endpoint == "http://b"
+    assert not loaded("", None, **{general: "http://a", traces: "b:4317"}).otlp_endpoint
+    own = loaded("otlp-endpoint=http://own", None, **{general: "a:4317"})
+    assert (own.otlp_endpoint, own.otlp_variable) == ("http://own", "")
+
+
 @pytest.mark.parametrize(
     ("name", "value", "has_traces"),
     [
