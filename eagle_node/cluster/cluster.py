@@ -247,6 +247,7 @@ class Cluster:
         self._keys = keys
         self._metrics = metrics
         self._listener = listener
+        self._saved = SavedMembers(config.data_dir / "members.json", config.join)
         self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
         self._leases: LeaseStore | None = None
@@ -273,7 +274,6 @@ class Cluster:
     async def _open(self) -> None:
         config = self._config
         self._has_member = asyncio.Event()
-        self._saved = SavedMembers(config.data_dir / "members.json", config.join)
         if self._trust.knows_callers:
             await self._saved.load(self._host)
         async with AsyncExitStack() as stack:

@@ -105,15 +105,21 @@ class SavedMembers:
         return sum(failures[each].is_foreign for each in self._unheard & failures.keys()) > 1
 
     async def load(self, own_host: str) -> None:
-        """Read the file, and keep the addresses that a node at ``own_host`` may dial."""
+        """Read the file, and keep the addresses that a node at ``own_host`` may dial.
+
+        After a move, the unheard ones of before count too. Nodes that start before their network
+        meet at provisional addresses, and save only those.
+        """
+        self._successors = None
         try:
             join, found = await start_thread(self._read)
         except (OSError, Overloaded) as error:
             log.warning("cannot read the saved members: %s; only --join finds the cluster", error)
             return
         if join & self._join:
-            self._unheard = frozenset(each for each in found if is_peer(each.host, own_host))
-            if join == self._join and not found:
+            known = self._unheard | found
+            self._unheard = frozenset(each for each in known if is_peer(each.host, own_host))
+            if join == self._join and not known:
                 self._successors = frozenset()
 
     def update(self, own: Member, members: Collection[Member]) -> None:

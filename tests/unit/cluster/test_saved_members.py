@@ -59,6 +59,21 @@ async def test_an_address_is_dialled_until_gossip_says_that_it_has_left(tmp_path
     assert saved.addresses == addresses(2, 4)
 
 
+@pytest.mark.parametrize("provisional", ["172.17.0.1", "127.0.0.1"])
+async def test_a_start_before_the_network_loses_no_member(tmp_path: Path, provisional: str) -> None:
+    """The other node still advertises such an address when both meet. Then this one moves."""
+    path = tmp_path / "members.json"
+    await save(path, member(2))
+    before = path.read_bytes()
+    saved = SavedMembers(path, [JOIN])
+    await saved.load("172.17.0.1")
+    async with background(saved.run(), name="saved members"):
+        saved.update(member(1, host="172.17.0.1"), [member(2, host=provisional)])
+        await until(lambda: path.read_bytes() != before, what="the write")
+    await saved.load("10.0.0.1")
+    assert saved.addresses == addresses(2)
+
+
 async def test_a_node_with_only_new_join_targets_forgets_its_members(tmp_path: Path) -> None:
     path = tmp_path / "members.json"
     await save(path, member(2))
