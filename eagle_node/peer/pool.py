@@ -44,7 +44,7 @@ class CallPool(TCPConnector):
         self._handshakes: dict[ConnectionKey, asyncio.Task[Exception | None]] = {}
         self._tasks = TaskSet()
         identity.on_change.append(self._sessions.go_away)
-        health.on_repair.append(self._leave_handshake)
+        health.on_repair.append(self._leave_connection)
 
     async def connect(
         self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout
@@ -107,11 +107,14 @@ class CallPool(TCPConnector):
         elif session.quiet_s >= PING_AFTER_S:
             session.ping()
 
-    def _leave_handshake(self, node: Address) -> None:
-        """Later calls do not wait for a handshake that has begun while the path was broken.
+    def _leave_connection(self, node: Address) -> None:
+        """Later calls do not use a session or a handshake from the time of a broken path.
 
-        TCP has backed off meanwhile, so that one may time out before its next retransmission.
+        TCP has backed off meanwhile, so they may time out before its next retransmission.
         """
+        for key, session in list(self._latest.items()):
+            if (key.host, key.port) == (node.host, node.port):
+                session.go_away()
         for key in list(self._handshakes):
             if (key.host, key.port) == (node.host, node.port):
                 del self._handshakes[key]

@@ -150,6 +150,13 @@ async def test_after_the_repair_of_a_path_no_call_waits_for_an_earlier_handshake
         assert await waiting == b"hello"
 
 
+async def test_after_the_repair_of_a_path_no_call_uses_an_earlier_session(member: _Member) -> None:
+    await member.call()
+    member.health.set_broken({member.address: "large packets are lost"})
+    member.health.set_broken({})
+    assert (await member.call(), member.accepted) == (b"hello", 2)
+
+
 async def test_a_failed_handshake_fails_the_waiting_calls_and_no_later_one(member: _Member) -> None:
     member.is_refusing = True
     errors = await asyncio.gather(*(member.call() for _ in range(10)), return_exceptions=True)
