@@ -46,7 +46,7 @@ from eagle_node.common.net import Address, address_of, error_text, is_host_local
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.text import format_size
 from eagle_node.config.config import PUBLIC_HUB, Config
-from eagle_node.config.load import load, service_file
+from eagle_node.config.load import load, run_command, service_file
 from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.hub.names import MIRROR_PATH, hubs_of, mirror_path
 from eagle_node.proxy.tls_intercept import InterceptPolicy
@@ -364,7 +364,7 @@ async def check_status(config: Config, running: RunningNode | None) -> list[Find
 
 
 def _how_to_start() -> str:
-    return f"start it: {'systemctl start eagle-node' if has_service() else 'eagle-node run'}"
+    return f"start it: {'systemctl start eagle-node' if has_service() else run_command()}"
 
 
 async def _ask_node(config: Config) -> list[Finding]:

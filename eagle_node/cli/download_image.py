@@ -39,6 +39,7 @@ from eagle_node.common.values import (
     parse_digest,
     short_digest,
 )
+from eagle_node.config.load import run_command
 from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.registry import images
 from eagle_node.registry.endpoints import next_link
@@ -313,7 +314,7 @@ class Fetcher:
                 yield reply
         except aiohttp.ClientConnectorError as error:
             text = f"no node answers at {self._proxy}: {error_text(error)}"
-            remedy = "start one with eagle-node run, or name another with --proxy"
+            remedy = f"start one with {run_command()}, or name another with --proxy"
             raise Unavailable(f"{text}; {remedy}") from error
         except aiohttp.ClientPayloadError as error:
             text = f"the node at {self._proxy} has broken off the download"

@@ -72,12 +72,13 @@ def _report(error: BaseException) -> Exit:
 
 def _remedy(error: NoAnswer) -> str:
     from eagle_node.cli.service import has_service
+    from eagle_node.config.load import run_command
 
     if isinstance(error.__cause__, TimeoutError):
         return "the node is busy or hangs: try again, or read its log"
     if has_service():
         return "systemctl status eagle-node says why, and eagle-node init or join starts it"
-    return "start one with eagle-node run, or name another with --api"
+    return f"start one with {run_command()}, or name another with --api"
 
 
 def show_help(arguments: argparse.Namespace) -> None:

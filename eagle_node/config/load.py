@@ -253,6 +253,11 @@ def service_file(
     return None
 
 
+def run_command(installed: Path = SERVICE_FILE) -> str:
+    """What starts this host's node by hand. Without ``--config`` it would lack its cluster key."""
+    return f"eagle-node run --config {installed}" if os.path.exists(installed) else "eagle-node run"
+
+
 def parse_value[T](parse: Callable[[str], T], text: str, where: str) -> T:
     """``parse(text)``. Its `ValueError` becomes a `UsageError` that begins with ``where``."""
     try:

@@ -19,6 +19,7 @@ from eagle_node.common.check_image import CHECK_AGENT, PLACEHOLDER_REGISTRY, REP
 from eagle_node.common.errors import EagleError, Finding, Level, error, ok, warning
 from eagle_node.common.files import exists
 from eagle_node.common.net import error_text, is_host_local
+from eagle_node.config.load import run_command
 from eagle_node.config.values import default_registry_url
 from eagle_node.runtimes import (
     buildkit,
@@ -90,7 +91,7 @@ async def check_node(url: str) -> Finding:
             return error("node", text, f"restart it ({RESTARTS[None].command}), and read its log")
         text = f"no node answers at {url}: {failure}, so runtimes pull from the registries"
         remedy = (
-            "start it (eagle-node run, or: systemctl start eagle-node); if it listens elsewhere: "
+            f"start it ({run_command()}, or: systemctl start eagle-node); if it listens elsewhere: "
             "eagle-node mirror install --proxy URL"
         )
         if url == DEFAULT_PROXY and not (await check_node(UNPRIVILEGED_PROXY)).remedy:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from eagle_node.common.errors import UsageError
 from eagle_node.common.net import Address
 from eagle_node.config.config import OPTIONS, Config
-from eagle_node.config.load import FILE_VARIABLE, load, parse_toml, service_file
+from eagle_node.config.load import FILE_VARIABLE, load, parse_toml, run_command, service_file
 from eagle_node.config.shared import SharedSettings, write_settings
 from eagle_node.config.values import KeepEntry, RegistryConfig, Role
 from tests.support import write
@@ -155,6 +155,12 @@ def test_client_commands_default_to_the_file_of_the_service(file: Path) -> None:
     assert service_file(None, {}, installed=file) == str(file)
     assert service_file(None, {FILE_VARIABLE: "mine"}, installed=file) == "mine"
     assert service_file("given", {FILE_VARIABLE: "mine"}, installed=file) == "given"
+
+
+def test_a_node_that_is_started_by_hand_gets_the_file_of_the_service(file: Path) -> None:
+    assert run_command(file) == "eagle-node run"
+    file.touch()
+    assert run_command(file) == f"eagle-node run --config {file}"
 
 
 def test_a_flag_replaces_the_whole_list_of_a_variable() -> None:
