@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from eagle_node.cluster.fitness import FitnessHistory, Impairment
+from eagle_node.cluster.swim.messages import MemberState
 from eagle_node.common import clock, ticks
 from eagle_node.common.dial import DnsError, Resolver
 from eagle_node.common.errors import Finding, warning
@@ -65,6 +66,11 @@ class _Fault(enum.Enum):
         "TCP is blocked from this host to {}, while gossip over UDP passes",
         "open the peer port for TCP in the firewalls of both hosts, and between them",
     )
+    ROUTE = (
+        "this host cannot reach {}, which the gossip reports as alive",
+        "add a route to that address, open the peer port in the firewalls, or set --advertise "
+        "there to an address that all hosts reach",
+    )
     UDP = (
         "UDP is blocked between this host and {}, while TCP passes",
         "open the peer port for UDP in the firewalls of both hosts, and between them",
@@ -112,7 +118,7 @@ class _Path(Struct):
         """Whether calls would only wait. A node that refuses them may be back at any moment."""
         if self.confirmed is _Fault.DOWN:
             return self.check.outcome is Outcome.NO_CONNECTION
-        return self.confirmed in (_Fault.MTU, _Fault.TCP, _Fault.DNS)
+        return self.confirmed in (_Fault.MTU, _Fault.TCP, _Fault.ROUTE, _Fault.DNS)
 
 
 class NetworkMonitor:
@@ -188,6 +194,13 @@ class NetworkMonitor:
         cluster = self._own.cluster
         return cluster.silent_addresses() if cluster is not None else frozenset()
 
+    def _states_at(self, node: Address) -> Set[MemberState]:
+        cluster = self._own.cluster
+        return cluster.states_at(node) if cluster is not None else frozenset()
+
+    def _answers_gossip(self, node: Address) -> bool:
+        return MemberState.ALIVE in self._states_at(node) and node not in self._silent()
+
     def _need(self, nodes: Collection[Address], now: float, *, within_s: float) -> None:
         """Check these paths no later than ``within_s`` after their last check."""
         for node in nodes:
@@ -215,6 +228,9 @@ class NetworkMonitor:
         else:
             fault = await self._fault_of(node, check, before)
         path.is_checking = False
+        if fault is _Fault.ROUTE and MemberState.ALIVE not in self._states_at(node):
+            path.due = monotonic() + _RECHECK_S  # it is suspected, and may have died
+            return
         path.check = check
         path.checked_at = monotonic()
         path.due = path.checked_at + (_RECHECK_S if fault else _FORGET_S)
@@ -251,8 +267,10 @@ class NetworkMonitor:
                 return _Fault.MTU
             case Outcome.REFUSED | Outcome.NO_CONNECTION if own.cluster is None:
                 return _Fault.DOWN
-            case Outcome.REFUSED | Outcome.NO_CONNECTION if own.cluster is not None:
-                return _Fault.TCP if own.cluster.answers_gossip(node) else None
+            case Outcome.REFUSED | Outcome.NO_CONNECTION if self._answers_gossip(node):
+                return _Fault.TCP
+            case Outcome.NO_CONNECTION if self._states_at(node):
+                return _Fault.ROUTE
             case Outcome.WORKS if own.cluster is not None and node in self._silent():
                 if confirmed is not _Fault.UDP and await own.cluster.is_foreign(node):
                     return _Fault.FOREIGN

@@ -39,6 +39,7 @@ from eagle_node.config.config import Config
 from eagle_node.config.load import SERVICE_FILE, deciding_layers, parse_value
 from eagle_node.config.shared import SharedSettings, parse_settings, read_settings, write_settings
 from eagle_node.config.values import PEER_PORT, parse_registry_name
+from eagle_node.peer.paths import Outcome, check_path
 from eagle_node.security.cluster_key import (
     KeyRing,
     format_keys,
@@ -117,7 +118,10 @@ def join(arguments: argparse.Namespace) -> Exit:
             f"{own.key_id()}, {address} has {keys.key_id()}; to replace it, add --force"
         )
     host.files.shared = settings
-    host.plan(host.options_for(welcome, has_other_key=own is not None and not is_member))
+    options = host.options_for(welcome, has_other_key=own is not None and not is_member)
+    if "join" in options:
+        asyncio.run(_require_route(address, welcome))
+    host.plan(options)
     runtimes = host.choose_runtimes(settings, follows_cluster=True)
     is_new = was_removed or not is_member
     host.install(keys, settings if is_new else None)
@@ -130,6 +134,20 @@ def join(arguments: argparse.Namespace) -> Exit:
         raise EagleError(
             f"this host has joined, but its runtimes are not set up: {error}; then run this again"
         ) from error
+
+
+async def _require_route(address: Address, welcome: Welcome) -> None:
+    """Raise `Unavailable` if this host reaches none of the addresses that members advertise."""
+    members = [each for each in map(parse_address, welcome.join) if parse_ip(each.host)]
+    if not members or address in members:
+        return
+    checks = await asyncio.gather(*(check_path(each, 0) for each in members))
+    if all(each.outcome is Outcome.NO_CONNECTION for each in checks):
+        raise Unavailable(
+            f"{address} answers, but this host cannot reach the addresses that the members "
+            f"advertise ({', '.join(map(str, members))}); add a route to them, or set advertise on "
+            "each member to an address that all hosts reach"
+        )
 
 
 def _with_set_up(settings: SharedSettings, runtimes: RuntimeSetUp) -> SharedSettings:

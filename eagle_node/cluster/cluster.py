@@ -376,10 +376,9 @@ class Cluster:
             found.update(sorted({each.host for each in joined} - own)[:1])
         return found or self._discovery.hosts()
 
-    def answers_gossip(self, address: Address) -> bool:
-        """Whether a member at ``address`` is alive, and not suspected."""
-        alive = (each for each in self.members().values() if each.state is MemberState.ALIVE)
-        return address not in self.silent_addresses() and any(e.address == address for e in alive)
+    def states_at(self, address: Address) -> Set[MemberState]:
+        """Those of the live members at ``address``. A former id of that host may be among them."""
+        return {each.state for each in self.members().values() if each.address == address}
 
     def silent_addresses(self) -> Set[Address]:
         """The members, live or dead, that have answered none of the latest probes over UDP."""

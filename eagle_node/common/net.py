@@ -306,16 +306,19 @@ _PREFER_SRC_PUBLIC = 0x2
 """RFC 5014; numbers of ``linux/in6.h``."""
 
 
-def route_source(target: Address) -> str:
-    """The local IP on the route to ``target``; nothing is sent.
+def stable_socket(family: int, kind: int) -> socket.socket:
+    """A socket that avoids temporary IPv6 addresses (RFC 8981) as its source. They change daily."""
+    made = socket.socket(family, kind)
+    if family == socket.AF_INET6:
+        with suppress(OSError):  # a sandbox may lack the option
+            made.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC)
+    return made
 
-    It is no temporary IPv6 address (RFC 8981) if there is another, since those change daily.
-    """
+
+def route_source(target: Address) -> str:
+    """The local IP of a `stable_socket` on the route to ``target``; nothing is sent."""
     family, _, _, _, where = socket.getaddrinfo(target.host, target.port, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        if family == socket.AF_INET6:
-            with suppress(OSError):  # a sandbox may lack the option
-                probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC)
+    with stable_socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(where)
         return str(probe.getsockname()[0])
 

@@ -17,14 +17,14 @@ import asyncio
 import enum
 import socket
 import struct
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 from msgspec import Struct
 
 from eagle_node.common import clock
 from eagle_node.common.accepted import unproven
 from eagle_node.common.listener import Preface
-from eagle_node.common.net import Address, parse_ip, peer_address
+from eagle_node.common.net import Address, parse_ip, peer_address, stable_socket
 from eagle_node.common.tasks import background
 
 _REQUEST = struct.Struct("!HH")
@@ -62,7 +62,10 @@ class PathCheck(Struct, frozen=True):
 
 
 async def check_path(node: Address, own_port: int) -> PathCheck:
-    """Check the path to ``node``, and its path back to ``own_port``. It takes up to ten seconds."""
+    """Check the path to ``node``, which has an IP address, and back to ``own_port``.
+
+    Port 0 skips the way back. It takes up to ten seconds.
+    """
     try:
         reader, writer = await _connect(node)
     except ConnectionRefusedError:
@@ -78,7 +81,7 @@ async def check_path(node: Address, own_port: int) -> PathCheck:
                 if not await _ends_within(large, _OVERTAKEN_S):
                     return PathCheck(Outcome.LOSES_LARGE_PACKETS)
             large.result()
-        return await _read_report(reader)
+        return await _read_report(reader) if own_port else PathCheck(Outcome.WORKS)
     return PathCheck(Outcome.UNKNOWN)
 
 
@@ -103,8 +106,15 @@ async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 
 
 async def _connect(node: Address) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    async with clock.timeout(_CONNECT_S):
-        return await asyncio.open_connection(node.host, node.port)
+    """Connect from the address that this host would advertise, because that is called back."""
+    family = socket.AF_INET6 if ":" in node.host else socket.AF_INET
+    with ExitStack() as on_failure:
+        connection = on_failure.enter_context(stable_socket(family, socket.SOCK_STREAM))
+        connection.setblocking(False)
+        async with clock.timeout(_CONNECT_S):
+            await asyncio.get_running_loop().sock_connect(connection, (node.host, node.port))
+        on_failure.pop_all()
+    return await asyncio.open_connection(sock=connection)
 
 
 async def _accepts(node: Address) -> bool:

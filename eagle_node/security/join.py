@@ -195,6 +195,11 @@ async def _request_join(address: Address, token: JoinToken) -> Welcome:
                 if not (line := await reader.readline()).endswith(b"\n"):
                     raise ConnectionResetError("it closed the connection")
                 reply: Welcome | Refusal = json.decode(line, _REPLY)
+    except TimeoutError as error:
+        raise Unavailable(
+            f"{address} accepts the connection, but does not answer; check that its node runs, and "
+            "that the network passes packets of the hosts' MTU (ping -M do -s SIZE)"
+        ) from error
     except (OSError, ValueError) as error:
         raise Unavailable(
             f"no node with a cluster key answers at {address} ({error_text(error)}); use the "

@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 
 from eagle_node.app.identity import advertised_host
+from eagle_node.common.net import Address
 from eagle_node.config.config import Config
 from eagle_node.config.load import load
 from eagle_node.config.values import PEER_PORT
+from eagle_node.peer.paths import check_path
 from eagle_node.security.cluster_key import load_key_file
 from eagle_node.security.join import JoinToken
 from tests.support import MIB, http, write
@@ -20,9 +22,9 @@ from tests.support.dns import dns_server
 from tests.support.fleet import until_converged_at
 from tests.support.http import entered
 from tests.support.images import push, random_image
-from tests.support.netns import network
+from tests.support.netns import Host, network
 from tests.support.node import DEFAULT_PORT, EAGLE_NODE, cluster_key, eagle_node, problems
-from tests.support.process import run
+from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import site
@@ -35,6 +37,14 @@ SECOND_INTERFACE = (
     "route add default via 10.99.0.254",
 )
 """It has the default route, and leads to no other node."""
+
+
+async def add_temporary_address(host: Host, beside: str) -> None:
+    script = "cd /proc/sys/net/ipv6/conf/eth0 && echo 0 >accept_dad && echo 2 >use_tempaddr"
+    await run(["sh", "-c", script], namespace=host.namespace)
+    await host.ip(f"address change {beside} dev eth0 nodad mngtmpaddr")
+    listing = ["ip", "-6", "address", "show", "temporary", "-tentative"]
+    await until_value(lambda: run(listing, namespace=host.namespace), lambda done: done.stdout)
 
 
 async def test_a_node_advertises_an_address_that_others_reach() -> None:
@@ -64,13 +74,24 @@ async def test_a_node_advertises_no_container_bridge_and_no_temporary_address() 
         await host.ip("link set docker0 up")
         with entered(host.namespace):
             assert advertised_host(Config()) == "fd00::1"
-        script = "cd /proc/sys/net/ipv6/conf/eth0 && echo 0 >accept_dad && echo 2 >use_tempaddr"
-        await run(["sh", "-c", script], namespace=host.namespace)
-        await host.ip("address change fd00::1/64 dev eth0 nodad mngtmpaddr")
-        listing = ["ip", "-6", "address", "show", "temporary", "-tentative"]
-        await until_value(lambda: run(listing, namespace=host.namespace), lambda done: done.stdout)
+        await add_temporary_address(host, "fd00::1/64")
         with entered(host.namespace):
             assert advertised_host(Config(), {"fd00::2"}) == "fd00::1"
+
+
+async def test_a_path_is_checked_from_the_advertised_address_and_no_temporary_one(
+    tmp_path: Path,
+) -> None:
+    """Else a node would not notice that its own firewall is closed."""
+    async with site(tmp_path, DEFAULT_PORT, hosts=["a", "b"]) as here:
+        a, b, _ = here.net.hosts
+        await a.ip("address add fd00::1/64 dev eth0 nodad")
+        await here.node("a", "--advertise=fd00::1", advertise=False)
+        await b.ip("address add fd00::2/64 dev eth0 nodad mngtmpaddr")
+        await add_temporary_address(b, "fd00::2/64")
+        with entered(b.namespace):
+            check = await check_path(Address("fd00::1", PEER_PORT), PEER_PORT)
+        assert (check.seen_as, check.is_reached) == ("fd00::2", False)
 
 
 async def test_a_first_node_tells_a_new_host_its_address_on_their_common_network(
@@ -96,6 +117,24 @@ async def test_a_first_node_tells_a_new_host_its_address_on_their_common_network
                 words = ["token", "--json", "--config", str(write(tmp_path / "first.toml", text))]
                 printed = await run([*EAGLE_NODE, *words], namespace=first.namespace)
                 assert json.loads(printed.stdout)["address"] == first.address
+
+
+async def test_a_host_that_reaches_no_advertised_address_does_not_join(tmp_path: Path) -> None:
+    """It would stay alone, as a host with IPv6 alone does in a cluster that uses IPv4."""
+    async with network(["first", "new"]) as net:
+        first, new = net.hosts
+        await first.ip(*SECOND_INTERFACE)
+        flags = ["--role=auto", DEFAULT_PORT, *cluster_key(tmp_path / "key")]
+        flags.append("--advertise=10.99.0.1")
+        async with eagle_node(tmp_path / "first", *flags, on=first, advertise=False):
+            token = JoinToken.issue(load_key_file(tmp_path / "key"), int(time.time()) + 600)
+            config = write(tmp_path / "new" / "config.toml", 'data-dir = "data"\n')
+            join = [*EAGLE_NODE, "join", first.address, token.text, "--config", str(config)]
+            with pytest.raises(CommandFailed, match=r"members advertise \(10\.99\.0\.1:"):
+                await run(join, namespace=new.namespace)
+            assert list(config.parent.iterdir()) == [config]
+            await new.ip(f"route add 10.99.0.0/24 via {first.address}")
+            await run(join, namespace=new.namespace)
 
 
 async def test_a_second_node_stays_on_the_network_by_which_it_has_joined(tmp_path: Path) -> None:

@@ -99,6 +99,29 @@ async def test_a_seeder_behind_a_broken_network_is_named_and_replaced(
 
 
 @pytest.mark.slow
+async def test_a_member_without_a_route_to_the_seeders_says_so_and_waits_for_no_election(
+    tmp_path: Path,
+) -> None:
+    """They advertise a data network, which this host lacks. They reach it, so all stay alive."""
+    image = random_image(tmp_path / "image", [64 * KIB])
+    flags = ("--role=auto", DEFAULT_PORT, UNMEASURED, *cluster_key(tmp_path / "key"))
+    async with site(tmp_path, *flags, image=image, hosts=[*"abc"]) as here:
+        members = []
+        for name, address in (("a", "10.88.0.1"), ("b", "10.88.0.2")):
+            await here.net[name].ip(f"address add {address}/24 dev eth0")
+            own = ("--join=10.88.0.1", f"--advertise={address}")
+            members.append(await here.node(name, *own, advertise=False))
+        await until_converged(*members)
+        node = await here.node("c", f"--join={here.net['a'].address}")
+        problem = await until_problem(node, "10.88.0.1:14301, 10.88.0.2:14301, which the gossip")
+        assert "add a route" in problem["remedy"]
+        await pull_blob(node, image.layers[0].digest)
+        assert "is not asked: this host cannot reach it" in node.log()
+        await here.net["c"].ip("route add 10.88.0.0/24 dev eth0")
+        await node.until_status(lambda status: not problems(status), timeout=60)
+
+
+@pytest.mark.slow
 async def test_a_member_with_another_key_is_not_taken_for_blocked_udp(tmp_path: Path) -> None:
     """As after ``keys rotate --force``: it answers no probe, while TCP passes."""
     keys = {name: cluster_key(tmp_path / f"{name}.key") for name in "ab"}
