@@ -119,7 +119,7 @@ def escaped(text: str) -> str:
     """Like `printable`, but with backslash escapes."""
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 _UNITS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}

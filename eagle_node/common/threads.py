@@ -30,7 +30,8 @@ from eagle_node.common.tasks import retrieve_error
 _IDLE_S = 5.0
 """A thread ends after this time without work."""
 _NO_THREAD = (
-    "this node cannot start a thread; raise its limit of tasks (TasksMax, pids.max, ulimit -u)"
+    "this node cannot start a thread; raise its limit of tasks (TasksMax, pids.max, ulimit -u), or "
+    "of address space (ulimit -v)"
 )
 MAX_THREADS = 1024
 """Four times what `common.budget` grants, so only calls that hang can reach it."""

@@ -120,3 +120,9 @@ async def test_an_address_that_the_host_lacks_is_blamed_on_bind(
     async with running([*EAGLE_NODE, command, *flags], log=tmp_path / "log") as process:
         assert await process.wait() == 1
     assert "choose another with --bind" in process.log()
+
+
+async def test_a_node_runs_without_standard_error(tmp_path: Path) -> None:
+    program = ("sh", "-c", 'exec "$@" 2>&-', "sh", *EAGLE_NODE)
+    async with eagle_node(tmp_path, program=program) as node:
+        assert await node.terminate() == 0
