@@ -74,12 +74,7 @@ class Problems(Struct, frozen=True, kw_only=True):
         for name, why in self.failed.items():
             yield error("node", f"a background task failed: {name}: {why}", "restart the node")
         yield from self.clones()
-        if problem := self.cache.problem:
-            remedy = (
-                f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
-                "disk; pulls pass through meanwhile, and this node shares no new layers"
-            )
-            yield warning("disk", problem, remedy)
+        yield from self._check_disk()
         for pool in current_budget().pools:
             if shortage := pool.shortage:
                 remedy = "find the program there that asks for too much at once, or does not read"
@@ -113,6 +108,17 @@ class Problems(Struct, frozen=True, kw_only=True):
             yield warning("key file", text, "restart the node")
         if no_key := self.trust.finding():
             yield no_key
+
+    def _check_disk(self) -> Iterator[Finding]:
+        if problem := self.cache.problem:
+            remedy = (
+                f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
+                "disk; pulls pass through meanwhile, and this node shares no new layers"
+            )
+            yield warning("disk", problem, remedy)
+        if self.cache.space.has_lost_index:
+            text = f"files in {self.data_dir} were deleted, moved or hidden while the node runs"
+            yield warning("disk", text, "restart the node: until then, its state may not be saved")
 
     def _check_registries(self) -> Iterator[Finding]:
         unusable = {each.registry: each for each in self.upstream.health.unusable()}

@@ -77,7 +77,7 @@ class BlobCache:
         self._peer_wait_s = config.source_timeout if peer_wait_s is None else peer_wait_s
         self._metrics = metrics
         self._tasks = TaskSet()
-        self._index = CacheIndex(root / "index.sqlite")
+        self._index = CacheIndex(root / files.INDEX)
         self._open = OpenFiles()
         self._pending = PendingOpens()
         self._file_work = FileWork(self._disk, self._tasks)

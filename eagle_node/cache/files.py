@@ -54,6 +54,7 @@ MAX_ORIGINS = 65536
 """Pairs of blob and origin that are remembered; the oldest go first."""
 BUFFER_SIZE = 1 << 20
 """Bytes that are read, hashed and written at a time. They stay in a core's cache meanwhile."""
+INDEX = "index.sqlite"
 DATA = "data"
 _HASHES = "hashes"
 _HEADER_SIZE = 512
@@ -401,6 +402,21 @@ def _inspect(directory: str, digest: Digest) -> tuple[int, StoredBlob]:
     used_ns = os.stat(f"{directory}/{_HASHES}").st_mtime_ns
     origin = Origin(sys.intern(header.origin))
     return used_ns, StoredBlob(digest, header.size, origin, is_verified, stored, header.is_vouched)
+
+
+def find_deleted(disk: Disk, root: Path, digests: Iterable[Digest]) -> list[Digest]:
+    """The blobs whose data files do not exist. Other errors may pass, so they do not count."""
+    return [each for each in digests if is_deleted(disk, blob_directory(root, each) / DATA)]
+
+
+def is_deleted(disk: Disk, path: Path) -> bool:
+    """Whether the file system says that there is no such file."""
+    with suppress(OSError), disk.reading():
+        try:
+            path.stat()
+        except FileNotFoundError:
+            return True
+    return False
 
 
 def save_uses(disk: Disk, root: Path, used_ns: Mapping[Digest, int]) -> None:

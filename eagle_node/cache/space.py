@@ -44,6 +44,8 @@ _UPLOAD_END_S = 1.0
 an upload costs its receiver a change of source."""
 _MAX_LOGGED = 100
 """Blobs of one eviction that are logged singly. A larger one gets a summary instead."""
+_SAMPLE = 16
+"""Blobs whose files are looked for at each check of the disk, in turns."""
 
 
 class Space:
@@ -85,10 +87,17 @@ class Space:
         """The blobs whose directories wait for their deletion. Threads change it too."""
         self.on_drop: list[Callable[[Digest], None]] = []
         """Called before the files of a verified blob are deleted."""
+        self.on_loss: list[Callable[[], None]] = []
+        """Called after blobs are forgotten because another program has deleted their files."""
+        self._unsampled: list[Digest] = []
+        self._has_seen_index = False
+        self.has_lost_index = False
+        """Whether the index has been deleted or moved, mostly with the directory around it."""
 
     async def __aenter__(self) -> Self:
         with suppress(DiskFailure):
             await self._refresh_usage()
+            await self._check_files()
         self.trim()
         if self._inventory.excess() > 0:
             log.warning("pinned blobs take more space than --cache-size: no other blobs are cached")
@@ -477,12 +486,42 @@ class Space:
         self._usage_at = monotonic()
         self._inventory.set_usage(usage)
 
+    async def _check_files(self) -> None:
+        """Look for the index and a few blobs. If one of those blobs is gone, look for all."""
+        self._unsampled = self._unsampled or list(self._blobs)
+        sample = self._unsampled[-_SAMPLE:]
+        del self._unsampled[-_SAMPLE:]
+
+        def look() -> tuple[bool, list[Digest]]:
+            has_index = not files.is_deleted(self._disk, self._root / files.INDEX)
+            return has_index, files.find_deleted(self._disk, self._root, sample)
+
+        has_index, deleted = await self._disk.run(look)
+        self._has_seen_index |= has_index  # a start on a full disk makes none
+        self.has_lost_index = self._has_seen_index and not has_index
+        if any(each in self._blobs for each in deleted):
+            await self._forget_deleted()
+
+    async def _forget_deleted(self) -> None:
+        """A blob that is in use stays until a later check, because its open file is whole."""
+        found = await self._disk.run(files.find_deleted, self._disk, self._root, list(self._blobs))
+        lost = [each for each in found if each in self._blobs and not self._open.has_users(each)]
+        if not lost:
+            return
+        text = "%d blobs were deleted from %s by another program; they are fetched when needed"
+        log.warning(text, len(lost), self._root)
+        for digest in lost:
+            self.remove(digest)
+        for listener in self.on_loss:
+            listener()
+
     async def _watch_disk(self) -> None:
         while True:
             await ticks.sleep(WATCH_S)
             with suppress(DiskFailure, Overloaded):
                 await self._refresh_usage()
                 self.trim()
+                await self._check_files()
                 await self._disk.probe()
                 if used_ns := self._unsaved_uses:
                     self._unsaved_uses = {}

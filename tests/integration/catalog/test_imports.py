@@ -54,7 +54,7 @@ from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, p
 from tests.support.referrers_registry import referrers_registry
 from tests.support.registry import Registry
 from tests.support.site import scripted_site, site
-from tests.support.waiting import until_value
+from tests.support.waiting import until, until_value
 
 IMAGE = f"{NAME}/{REPOSITORY}:latest"
 
@@ -379,6 +379,24 @@ async def test_a_replica_survives_a_smaller_cache_and_repairs_itself(
             await until_value(partial(verify, json={}), lambda answer: answer.status == 200)
     async with eagle_node(tmp_path / "b", *member, "--cache-size=1M") as alone:
         await pull_blob(alone, layer)
+
+
+async def test_a_replica_is_copied_again_if_the_cache_of_a_running_node_is_deleted(
+    tmp_path: Path, member: tuple[str, ...], image: Image
+) -> None:
+    """Otherwise the import would be lost host by host, while all count as its holders."""
+    async with eagle_node(tmp_path / "a", *member, "--name=a") as first:
+        join = ("--role=auto", UNMEASURED, *member[-2:], f"--join=127.0.0.1:{first.port('peer')}")
+        await imported(first, image.layout, IMAGE)
+        async with eagle_node(tmp_path / "b", *join, "--name=b") as second:
+            await until_value(lambda: holders(first), {IMAGE: ["a", "b"]}.__eq__)
+            cache = second.directory / "data" / "cache"
+            cache.rename(tmp_path / "moved")
+            await second.until_status(lambda status: "restart the node" in str(status["problems"]))
+            await until(lambda: len(list(cache.glob("*/*/data"))) == len(image.blobs))
+            await until_value(lambda: holders(first), {IMAGE: ["a", "b"]}.__eq__)
+            await first.terminate()
+            await pull_image(second, image)
 
 
 async def test_another_import_repairs_the_only_replica_while_it_is_in_use(

@@ -169,6 +169,17 @@ async def test_a_lost_blob_is_a_miss_and_can_be_cached_again(
     assert await read_back(cache, DIGEST) == DATA
 
 
+async def test_deleted_blobs_are_forgotten_though_nobody_asks_for_them(cache: BlobCache) -> None:
+    """Else ``keep`` and preheat jobs would count them as cached."""
+    kept, *deleted = [await ingest(cache, content(1000, seed)) for seed in range(40)]
+    lost = asyncio.Event()
+    cache.space.on_loss.append(lost.set)
+    for digest in deleted:
+        shutil.rmtree(cache.directory(digest))
+    await lost.wait()
+    assert (list(cache.blobs()), cache.used, cache.space.has_lost_index) == ([kept], 1000, False)
+
+
 async def test_a_lack_of_descriptors_loses_no_blob(cache: BlobCache) -> None:
     await ingest(cache, DATA)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
