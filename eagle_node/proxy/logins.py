@@ -52,14 +52,7 @@ from eagle_node.registry.credentials import (
     basic,
     forwarded_credentials,
 )
-from eagle_node.registry.names import (
-    READ_METHODS,
-    BadName,
-    BlobRef,
-    Repository,
-    oci_error,
-    parse_registry,
-)
+from eagle_node.registry.names import BadName, BlobRef, Repository, oci_error, parse_registry
 from eagle_node.registry.redirects import check_redirect
 from eagle_node.registry.responses import error_for_status, is_from_registry
 
@@ -135,13 +128,8 @@ class Logins:
         if login is not None:
             request[LOGIN] = login
 
-    def for_client(self, request: web.BaseRequest, client: Client, denial: Denied) -> Denied:
-        """``denial``, with this node as the token service if the client may use that.
-
-        The challenge of a write is not remembered: the client's headers may have changed it.
-        """
-        if request.method not in READ_METHODS:
-            return denial
+    def for_client(self, client: Client, denial: Denied) -> Denied:
+        """``denial``, with this node as the token service if the client may use that."""
         changed = denial.copy()
         changed.challenge = denial.challenge and self._redirected(client, denial.challenge)
         return changed

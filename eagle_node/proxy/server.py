@@ -353,8 +353,7 @@ class Proxy:
                     return await self._manifests.handle_list(request, route, forward, client)
             response = await forward()
         except Denied as error:
-            denial = self._logins.for_client(request, client, error)
-            raise with_login_hint(denial, request, route) from error
+            raise with_login_hint(self._logins.for_client(client, error), request, route) from error
         self._invalidate(request, route, request.query, response)
         return response
 
@@ -383,7 +382,7 @@ class Proxy:
         try:
             return await self._to_registry(request, url, client, forward)
         except Denied as error:
-            raise self._logins.for_client(request, client, error) from error
+            raise self._logins.for_client(client, error) from error
 
     async def _to_registry(
         self, request: web.BaseRequest, url: URL, client: Client, forward: Forward

@@ -77,7 +77,7 @@ from eagle_node.registry.transport import (
     Reply,
     Transport,
     end_to_end,
-    headers_for_read,
+    standard_headers,
 )
 from eagle_node.registry.waiting import PING_AFTER_S, Ask, Waiter, ping_of
 
@@ -315,8 +315,7 @@ class RegistryClient(RegistryApi):
         endpoint = self.endpoints.of(registry)
         path, _, query = path_and_query.partition("?")
         url = endpoint.url(path, without_ns(query))
-        headers = headers_for_read(headers) if method in READ_METHODS else headers
-        headers = end_to_end(headers, *_NOT_FORWARDED)
+        headers = end_to_end(standard_headers(headers), *_NOT_FORWARDED)
         request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
         async with self._send(request, credentials, protection_space=path) as reply:
             received = end_to_end(reply.headers)
@@ -367,7 +366,7 @@ class RegistryClient(RegistryApi):
         endpoint = self.endpoints.of(registry)
         check_redirect(endpoint.base, url)
         is_for_token = url != endpoint.url("/v2/")
-        headers = headers if is_for_token else headers_for_read(headers)
+        headers = headers if is_for_token else standard_headers(headers)
         headers = end_to_end(headers, *_NOT_FORWARDED, "accept-encoding")
         request = RegistryRequest(
             endpoint, method, url, headers, body, named_by, is_for_token=is_for_token

@@ -87,7 +87,7 @@ _CONNECT_S = 10.0
 _BODY_TIMEOUTS = 20
 """A body that cannot be resumed may stall for so many timeouts. containerd waits 5 minutes."""
 _MAX_HEADERS = 512
-_READ_HEADER = re.compile(
+_STANDARD_HEADER = re.compile(
     r"accept.*|authorization|cache-control|cdn-loop|content-.*|if-.*|range|user-agent",
     re.IGNORECASE,
 )
@@ -440,7 +440,7 @@ class Transport:
             response.release()
             target = next_url(seen, location, request.endpoint.config.plain_http_storage)
             if not same_origin(request.url, target):  # a client's other headers may be credentials
-                request = replace(request, headers=headers_for_read(request.headers))
+                request = replace(request, headers=standard_headers(request.headers))
                 request = request.authorized(None)
             request = replace(request, url=target, named_by=response.sender)
             seen.append(target)
@@ -617,14 +617,14 @@ def end_to_end(headers: Mapping[str, str], *others: str) -> CIMultiDict[str]:
     return CIMultiDict((key, value) for key, value in headers.items() if key.lower() not in dropped)
 
 
-def headers_for_read(headers: Mapping[str, str]) -> CIMultiDict[str]:
-    """Those of a client's ``headers`` that a read of a registry needs.
+def standard_headers(headers: Mapping[str, str]) -> CIMultiDict[str]:
+    """Those of a client's ``headers`` that the API of a registry needs.
 
     Others, such as ``X-Forwarded-Host``, can change the token service in a registry's challenge.
     The node remembers challenges, and sends passwords there.
     """
     kept = end_to_end(headers).items()
-    return CIMultiDict((key, value) for key, value in kept if _READ_HEADER.fullmatch(key))
+    return CIMultiDict((key, value) for key, value in kept if _STANDARD_HEADER.fullmatch(key))
 
 
 @contextmanager

@@ -79,14 +79,20 @@ async def test_a_body_without_a_length_reaches_a_client_of_http_1_0(start: Start
 
 
 @pytest.mark.parametrize(
-    "target", [f"/v2/_catalog?ns={NAME}", f"{UPLOADS}1?ns={NAME}", "{origin}/v2/"]
+    ("method", "target"),
+    [
+        ("GET", f"/v2/_catalog?ns={NAME}"),
+        ("GET", f"{UPLOADS}1?ns={NAME}"),
+        ("DELETE", f"{UPLOADS}1?ns={NAME}"),
+        ("GET", "{origin}/v2/"),
+    ],
 )
-async def test_no_header_of_a_read_can_change_the_registrys_challenge(
-    proxy: RunningProxy, target: str
+async def test_no_header_of_a_client_can_change_the_registrys_challenge(
+    proxy: RunningProxy, method: str, target: str
 ) -> None:
     """Some registries build the address of their token service from such headers."""
     fields = ("X-Forwarded-Host: other.test", "Forwarded: host=other.test", "Accept: text/plain")
-    await proxy.raw(head("GET", target.format(origin=proxy.origin.url), *fields))
+    await proxy.raw(head(method, target.format(origin=proxy.origin.url), *fields))
     (seen,) = proxy.origin.requests
     assert "other.test" not in str(seen.headers)
     assert seen.headers["Accept"] == "text/plain"
