@@ -163,7 +163,9 @@ class NetworkMonitor:
             each.check.outcome is Outcome.WORKS and each.fault is None
             for each in self._known.values()
         )
-        return not has_working and sum(map(len, faults.values())) >= _NEIGHBOURS
+        # A missing route is as often the fault of the address that the other node advertises.
+        count = sum(len(nodes) for fault, nodes in faults.items() if fault is not _Fault.ROUTE)
+        return not has_working and count >= _NEIGHBOURS
 
     @property
     def other_address(self) -> str:
@@ -228,8 +230,9 @@ class NetworkMonitor:
         else:
             fault = await self._fault_of(node, check, before)
         path.is_checking = False
-        if fault is _Fault.ROUTE and MemberState.ALIVE not in self._states_at(node):
-            path.due = monotonic() + _RECHECK_S  # it is suspected, and may have died
+        may_have_died = fault is _Fault.ROUTE and MemberState.ALIVE not in self._states_at(node)
+        if may_have_died:  # the check proves nothing until the gossip has decided
+            path.due = monotonic() + _RECHECK_S
             return
         path.check = check
         path.checked_at = monotonic()

@@ -122,6 +122,24 @@ async def test_a_member_without_a_route_to_the_seeders_says_so_and_waits_for_no_
 
 
 @pytest.mark.slow
+async def test_a_node_keeps_its_roles_if_the_others_advertise_unreachable_addresses(
+    tmp_path: Path,
+) -> None:
+    flags = ("--role=auto", DEFAULT_PORT, UNMEASURED, *cluster_key(tmp_path / "key"))
+    async with site(tmp_path, *flags, hosts=[*"abc"]) as here:
+        join = f"--join={here.net['a'].address}"
+        node = await here.node("a", join)
+        await until_converged(node)
+        for name, address in (("b", "10.88.0.2"), ("c", "10.99.0.3")):
+            await here.net[name].ip(f"address add {address}/24 dev eth0")
+            await here.node(name, join, f"--advertise={address}", advertise=False)
+        await until_problem(node, "10.88.0.2:14301, 10.99.0.3:14301, which the gossip")
+        await asyncio.sleep(20)  # an impairment counts after 10 s
+        assert "this node is impaired (network)" not in node.log()
+        assert "seeder" in (await node.status())["node"]["roles"]
+
+
+@pytest.mark.slow
 async def test_a_member_with_another_key_is_not_taken_for_blocked_udp(tmp_path: Path) -> None:
     """As after ``keys rotate --force``: it answers no probe, while TCP passes."""
     keys = {name: cluster_key(tmp_path / f"{name}.key") for name in "ab"}
