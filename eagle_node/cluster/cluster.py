@@ -377,7 +377,7 @@ class Cluster:
         return found or self._discovery.hosts()
 
     def states_at(self, address: Address) -> Set[MemberState]:
-        """Those of the live members at ``address``. A former id of that host may be among them."""
+        """The states of the live members at ``address``. A host's former id may be one of them."""
         return {each.state for each in self.members().values() if each.address == address}
 
     def silent_addresses(self) -> Set[Address]:

@@ -138,8 +138,8 @@ class SavedMembers:
         """Write each change until cancelled."""
         written = None
         async for _ in self._changed.changes():
-            wanted = self._successors
-            if wanted is None or (wanted == written and not self._write_error):
+            wanted = self._successors or self._unheard  # an empty file says that all have left
+            if self._successors is None or (wanted == written and not self._write_error):
                 continue
             try:
                 await start_thread(self._write, wanted)

@@ -59,17 +59,20 @@ async def test_an_address_is_dialled_until_gossip_says_that_it_has_left(tmp_path
     assert saved.addresses == addresses(2, 4)
 
 
-@pytest.mark.parametrize("provisional", ["172.17.0.1", "127.0.0.1"])
-async def test_a_start_before_the_network_loses_no_member(tmp_path: Path, provisional: str) -> None:
-    """The other node still advertises such an address when both meet. Then this one moves."""
+@pytest.mark.parametrize(("provisional", "restarts"), [("172.17.0.1", True), ("127.0.0.1", False)])
+async def test_a_start_before_the_network_loses_no_member(
+    tmp_path: Path, provisional: str, restarts: bool
+) -> None:
+    """The other node still advertises such an address. Then this one restarts, or moves."""
     path = tmp_path / "members.json"
     await save(path, member(2))
-    before = path.read_bytes()
+    before = path.stat().st_ino
     saved = SavedMembers(path, [JOIN])
     await saved.load("172.17.0.1")
     async with background(saved.run(), name="saved members"):
         saved.update(member(1, host="172.17.0.1"), [member(2, host=provisional)])
-        await until(lambda: path.read_bytes() != before, what="the write")
+        await until(lambda: path.stat().st_ino != before, what="the write")
+    saved = SavedMembers(path, [JOIN]) if restarts else saved
     await saved.load("10.0.0.1")
     assert saved.addresses == addresses(2)
 
