@@ -31,9 +31,9 @@ _END = r"""\s'"<>"""
 _MODEL = r"(?<=\bhf://)(?!hf_)"
 """``hf://gpt2@main`` has a model and its revision. A hub's tokens begin with ``hf_``."""
 _USER_INFO = re.compile(
-    rf"((?::|%3a)(?://|%2f%2f))(?!{_MODEL})[^{_END}/?#]{{0,1000}}(?:@|%40)", re.IGNORECASE
+    rf"((?::|%3a)(?://|%2f%2f))(?!{_MODEL})[^\s\"<>/?#]{{0,1000}}(?:@|%40)", re.IGNORECASE
 )
-"""``//user:password@``, also percent-encoded as part of another URL."""
+"""``//user:password@``, also percent-encoded as part of another URL. It may have apostrophes."""
 _PASSWORD = re.compile(
     rf"((?:://|(?<![^{_END}=,(])(?!(?:[\da-f]*:){{2}}[\da-f:.]*/\d{{1,3}}@))"
     rf"[^{_END}/?#@:=]{{0,250}}:)(?!//)[^{_END}]{{1,1000}}@(?!sha\d+(?![\w.-]))",

@@ -24,7 +24,12 @@ from eagle_node.common.net import (
     parse_address,
     parse_ip,
 )
-from eagle_node.common.text import format_exact_size, parse_duration, parse_size
+from eagle_node.common.text import (
+    format_exact_size,
+    parse_duration,
+    parse_size,
+    value_without_secrets,
+)
 
 HTTPS_PORT = 443
 """Port of hosts that are named without one (RFC 9110 section 4.2.2)."""
@@ -533,7 +538,7 @@ def parse_http_url(text: str, forms: str = "http://host:port or https://host:por
         has_host = is_authority(url.netloc) and url.port != 0 and "@" not in url.netloc
         if url.scheme in ("http", "https") and has_host and is_plain:
             return text.rstrip("/")
-    raise ValueError(f"{text!r} is not a base URL; write {forms}")
+    raise ValueError(f"{value_without_secrets(text)!r} is not a base URL; write {forms}")
 
 
 def _parse_tracker_url(text: str) -> str:

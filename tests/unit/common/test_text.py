@@ -49,6 +49,7 @@ SECRET = "marked-s3cret"
         "postgresql://host/x?password=a%26{}&sslmode=require",
         "/file?url=http://host/x?token={}",
         "user:{}@sha1proxy:3128",
+        'proxy = "http://user:{}\'s@host"',
         "hf://user:{}@org/name",
         "hf://hf_{}@org/name",
     ],
