@@ -25,8 +25,8 @@ _UCRED = struct.Struct("iII")
 """Process, user and group; see unix(7)."""
 _HIDDEN = "the details are not shown"
 _HIDDEN_REMEDY = (
-    "to see them, run eagle-node status as root; if a user runs the node, add its --config, or run "
-    "it as that user"
+    "to see them, run eagle-node status as root; if a user runs the node, add that node's "
+    "--config, or run it as that user"
 )
 
 

@@ -157,8 +157,11 @@ def _hidden_in_dockers_directory(
     hidden: dict[str, bytes] = {}
     if roots[0] != CERTS:
         return hidden
+    names: list[str] = []
     with suppress(MirrorError):  # that directory may be closed to this user
-        for name in filter(is_registry, _directories(files, _DOCKER_CERTS)):
+        names = list(filter(is_registry, _directories(files, _DOCKER_CERTS)))
+    for name in names:
+        with suppress(MirrorError):  # nerdctl cannot use an invalid file either
             is_planned = name in planned or _DEFAULT in planned
             if not is_planned or find_hosts(files, roots, name)[2]:
                 continue

@@ -23,7 +23,7 @@ RESTRICTED = (
     if os.geteuid() == 0
     else "names of images and models, and all changes, need root: use sudo"
 )
-"""What a user is told who gets only the node's summary. Root does at another user's node."""
+"""The hint for a user who gets only the node's summary, as root does at a plain user's node."""
 NEEDS_ROOT = "not shown: this needs root"
 """In place of a list that such a user does not get."""
 

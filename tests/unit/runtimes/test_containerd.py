@@ -327,7 +327,8 @@ ONLY_CERTS = {NERDCTL: "", CONFIG: f'{REGISTRY}config_path = "{CERTS}"\n'}
 @pytest.mark.parametrize("registries", [(), ("r.example",)])
 def test_nerdctl_keeps_a_ca_that_containerd_does_not_read(registries: tuple[str, ...]) -> None:
     ca = f"{DOCKER}/r.example/ca.crt"
-    texts = written(planned(ONLY_CERTS | {ca: ""}, *registries))
+    invalid = f"{DOCKER}/a.example/hosts.toml"
+    texts = written(planned(ONLY_CERTS | {invalid: "[", ca: ""}, *registries))
     assert tomllib.loads(texts.pop(f"{CERTS}/r.example_443_/hosts.toml")) == {"ca": [ca]}
     assert texts == written(planned(ONLY_CERTS, *registries))
 
