@@ -13,7 +13,7 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -441,8 +441,12 @@ class RemoteImage(Struct, frozen=True):
                 await asyncio.to_thread(_pack, await write(Path(temporary), bars), out)
             return
         parts = out.with_name(f".{out.name}.parts")
-        with writing(out):
+        with writing(out), ExitStack() as stack:
             parts.mkdir(exist_ok=True)
+            try:
+                stack.enter_context(locked_directory(parts, may_wait=False))
+            except BlockingIOError as error:
+                raise EagleError(f"another eagle-node get is writing {out}") from error
             layout = await write(parts, bars)
             packed = parts / "image.tar"
             with packed.open("wb") as file:

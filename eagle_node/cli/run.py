@@ -76,8 +76,7 @@ def run(arguments: argparse.Namespace) -> Exit:
     gc.disable()  # hardly anything that a start makes is garbage; `run_node` enables it
     with _environment(_WHILE_IMPORTING):
         from eagle_node.app.app import run_node
-    if sys.stderr is not None:
-        faulthandler.enable()  # systemd's watchdog sends SIGABRT
+    faulthandler.enable()  # systemd's watchdog sends SIGABRT
     reloads = TaskSet()
     reloaders: list[Reloader] = []
 

@@ -87,12 +87,19 @@ def write_atomically(
 
 
 @contextmanager
-def locked_directory(path: Path) -> Iterator[None]:
-    """Take turns with others that write the same files there. Blocks, and raises `OSError`."""
+def locked_directory(path: Path, *, may_wait: bool = True) -> Iterator[None]:
+    """Take turns with others that write the same files there. Blocks, and raises `OSError`.
+
+    Without ``may_wait`` it raises `BlockingIOError` while another one has the lock.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        with suppress(OSError):  # not every network file system locks directories
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if may_wait else fcntl.LOCK_NB))
+        except BlockingIOError:
+            raise
+        except OSError:  # not every network file system locks directories
+            pass
         yield
     finally:
         os.close(descriptor)

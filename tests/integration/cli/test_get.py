@@ -19,6 +19,7 @@ from aiohttp import web
 
 from eagle_node.api.client import ApiClient
 from eagle_node.cli.download_image import FULL_NAME, Fetcher
+from eagle_node.common.files import locked_directory
 from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
 from tests.integration.catalog import commands
@@ -330,6 +331,21 @@ async def test_resolving_a_file_reports_progress_while_it_lasts(tmp_path: Path) 
             f"{url}/a.bin", lambda _: is_reported.set(), trust_new=False
         )
     assert (file.digest, file.size, trust) == (digest_of(b"abcdef"), 6, "first")
+
+
+async def test_two_commands_do_not_write_one_archive(tmp_path: Path, image: Image) -> None:
+    """Both would pack into the same temporary file, and one would report success."""
+    out, parts = tmp_path / "app.tar", tmp_path / ".app.tar.parts"
+    parts.mkdir()
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a")
+        get = [*EAGLE_NODE, "get", IMAGE, "--format=docker", f"--output={out}"]
+        get.append(f"--proxy={node.proxy_url}")
+        with locked_directory(parts), pytest.raises(CommandFailed, match="another eagle-node get"):
+            await run(get)
+        assert not out.exists()
+        await run(get)
+    assert (out.exists(), parts.exists()) == (True, False)
 
 
 async def test_two_repositories_with_one_tag_share_a_layout(tmp_path: Path, image: Image) -> None:
