@@ -247,6 +247,7 @@ class ApiClient:
         text = f"{_DONE[action]} on {len(done):,} {'node' if len(done) == 1 else 'nodes'}"
         if failed:
             raise Unavailable(f"{text}, failed on {len(failed):,}: {_reasons(failed)}")
+        text += f" ({_reasons({name: each.text for name, each in done.items()})})"
         return schema.ImageAction(image=next(iter(done.values())).image, action=action, text=text)
 
     async def images_everywhere(self, text: str = "") -> tuple[Mapping[str, schema.Images], str]:

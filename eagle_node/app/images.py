@@ -469,7 +469,7 @@ class CachedImages(Struct, frozen=True):
     async def _pin(self, image: KnownImage, own: list[Digest]) -> str:
         await self.cache.space.pin(*own, pinned=True)
         if not all(digest in self.cache for digest in image.sizes):
-            return "pinned the layers that are cached; preheat it for the rest"
+            return "pinned the layers that are cached; for the rest, preheat it and pin it again"
         return "stays until it is unpinned"
 
     async def _unpin(self, _: KnownImage, own: list[Digest]) -> str:
@@ -487,12 +487,14 @@ class CachedImages(Struct, frozen=True):
 
     async def _evict(self, image: KnownImage, own: list[Digest]) -> str:
         """Drop its blobs, but not those that another image of the cache needs."""
-        if self._is_pinned(image):
-            if any(map(self.cache.space.has_pin, own)):
-                raise ApiError(f"{image.name} is pinned; unpin it first", status=409)
-            raise ApiError(f"{image.name} stays: {_IS_REPLICA}", status=409)
         others = [each for each in self._present() if each is not image]
         needed = {digest for each in others for digest in each.sizes}
+        is_pinned = self._is_pinned(image)
+        pins = set(filter(self.cache.space.has_pin, own))
+        if (is_pinned and pins) or pins - needed:  # else nobody could name and remove those pins
+            raise ApiError(f"{image.name} is pinned; unpin it first", status=409)
+        if is_pinned:
+            raise ApiError(f"{image.name} stays: {_IS_REPLICA}", status=409)
         free = [each for each in own if each not in needed and not self.cache.space.is_pinned(each)]
         sizes = {digest: self.cache.size(digest) for digest in free}
         dropped = await self.cache.space.drop_all(free)

@@ -308,6 +308,10 @@ async def test_an_image_action_runs_on_all_live_nodes(node: FakeNode, client: Ap
     assert found["eu-1-web-0000"].images == (node.image_rows[IMAGES[0]],)
     with pytest.raises(Unavailable, match=f"^evicted on 1 node, failed on 4: {why}$"):
         await client.act_on_image_everywhere(IMAGES[0], "evict")
+    node.others = {node_id(0): node.url}
+    done = await client.act_on_image_everywhere(IMAGES[1], "pin")
+    own = await client.act_on_image(IMAGES[1], "pin")
+    assert done.text == f"pinned on 1 node (eu-1-web-0000: {own.text})"
     node.others.clear()
     with pytest.raises(Unavailable, match="no node has nginx in its cache"):
         await client.act_on_image_everywhere("nginx", "pin")

@@ -151,6 +151,20 @@ async def test_a_pinned_image_cannot_be_evicted(node: CachedImages) -> None:
     assert (await pins(node), len(node.cache)) == ({}, 0)
 
 
+async def test_an_image_keeps_its_name_while_some_of_its_layers_are_pinned(
+    node: CachedImages,
+) -> None:
+    node.images.record_manifest(NGINX, "1.27", MANIFEST, manifest(BASE, TOP))
+    await store(node, CONFIG, BASE)
+    assert "pin it again" in (await node.act("nginx:1.27", "pin")).text
+    await store(node, TOP)
+    with pytest.raises(ApiError, match="is pinned; unpin it first"):
+        await node.act("nginx:1.27", "evict")
+    await node.act("nginx:1.27", "unpin")
+    await node.act("nginx:1.27", "evict")
+    assert len(node.cache) == 0
+
+
 async def test_shared_layers_survive_unpin_and_evict(node: CachedImages) -> None:
     node.images.record_manifest(APP, "1", MANIFEST, manifest(BASE, TOP))
     node.images.record_manifest(APP, "2", SECOND, manifest(BASE, config=OTHER))
