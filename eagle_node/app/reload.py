@@ -202,10 +202,11 @@ class Reloader:
             text = "this host was removed from its cluster; its node serves this host alone"
             remedy = "eagle-node uninstall, or join again with a line of eagle-node token"
             yield warning("cluster", text, remedy)
+        reload_again = "correct it, and reload again: systemctl reload eagle-node, or SIGHUP"
         if self.refusal is not None:
-            yield warning("configuration", self.refusal.reason, "correct it, and reload again")
+            yield warning("configuration", self.refusal.reason, reload_again)
         if self.error:
-            yield warning("configuration", self.error, "correct it, and reload again")
+            yield warning("configuration", self.error, reload_again)
         if pending := self._pending():
             text = f"a restart is needed for {pending}"
             yield warning("configuration", text, "systemctl restart eagle-node")

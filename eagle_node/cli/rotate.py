@@ -20,6 +20,7 @@ from msgspec import Struct
 from eagle_node.app.identity import stored_node_id
 from eagle_node.cli.node_api import local_address, own_client, own_config, running_node
 from eagle_node.cli.output import Exit, print_json
+from eagle_node.cli.run import until_signal
 from eagle_node.cli.settings import change_shared, require_member, until_shared
 from eagle_node.common import json
 from eagle_node.common.errors import EagleError, NoAnswer, Unavailable, UsageError
@@ -144,11 +145,9 @@ def rotate(arguments: argparse.Namespace) -> Exit:
         is_forced=arguments.force,
         progress=sys.stderr if arguments.json else sys.stdout,
     )
-    try:
-        asyncio.run(rotation.run())
-    except KeyboardInterrupt:
-        print(f"Interrupted: the nodes may accept two keys. {_WAIT}", file=sys.stderr)
-        raise
+    if asyncio.run(until_signal(rotation.run(), on_sigterm=Exit.INTERRUPTED)) is Exit.INTERRUPTED:
+        print(f"Interrupted: the nodes may still accept the former key. {_WAIT}", file=sys.stderr)
+        return Exit.INTERRUPTED
     rotation.report(as_json=arguments.json)
     return Exit.OK if rotation.is_finished else Exit.FAILURE
 

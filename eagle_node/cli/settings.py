@@ -392,7 +392,8 @@ def _set_for_host(arguments: argparse.Namespace) -> None:
     before = change.before
     after = change.after
     changed = differences(before, after) if before else list(change.options)
-    if changed and signal_node((before or after).data_dir, signal.SIGHUP):
+    # Also without a change, because the node may have refused the value the last time.
+    if signal_node((before or after).data_dir, signal.SIGHUP) and changed:
         _print_activation(changed)
     if before and "proxy-listen" in changed:
         print_moved_proxy(before, after)

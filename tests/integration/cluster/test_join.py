@@ -18,6 +18,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from eagle_node.api.client import ApiClient
 from eagle_node.cli.rotate import record_removal
 from eagle_node.cli.settings import SET_FILE, ConfigFiles
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -697,13 +698,29 @@ async def test_a_host_that_has_missed_a_rotation_names_the_way_back(hosts: Hosts
     await late.until_status(lambda status: "join --force" in str(status["problems"]))
 
 
-async def test_an_interrupted_rotation_says_what_to_do(hosts: Hosts, tmp_path: Path) -> None:
+async def test_the_same_config_set_applies_a_value_that_the_node_has_refused(hosts: Hosts) -> None:
+    (node,) = await hosts.cluster("a")
+    digest = hosts.site.registry.add_random(3 * MIB)
+    await pull_blob(node, digest)
+    async with ApiClient(node.api_url) as api:
+        await api.act(digest, "pin")
+        await hosts.run("a", "config", "set", "cache-size", "2MiB")
+        await node.until_status(lambda status: "pinned blobs hold" in str(status["problems"]))
+        await api.act(digest, "unpin")
+    assert "nothing has changed" in await hosts.run("a", "config", "set", "cache-size", "2MiB")
+    await node.until_status(lambda status: not status["problems"])
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+async def test_an_interrupted_rotation_says_what_to_do(
+    hosts: Hosts, tmp_path: Path, number: signal.Signals
+) -> None:
     (node,) = await hosts.cluster("a")
     invitation = await hosts.invitation("a")
     argv = [*EAGLE_NODE, "keys", "rotate", f"--config={hosts.config('a')}"]
     async with running(argv, log=tmp_path / "rotate.log") as command:
         await node.until_logged("1 more accepted")
-        command.signal(signal.SIGINT)
+        command.signal(number)
         assert await command.wait() == 130
         assert "Run this again in a minute" in command.log()
         own_id = (await node.status())["node"]["id"]
