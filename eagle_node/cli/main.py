@@ -23,6 +23,7 @@ _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command that ``argv`` (default: this process's arguments) names; its exit code."""
+    _open_closed_streams()
     try:
         code = _run_command(argv)
         sys.stdout.flush()
@@ -48,6 +49,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         # What is left in the buffer would be written again at the end of the process.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return _report(EagleError(f"cannot write the output: {error.strerror}"))
+
+
+def _open_closed_streams() -> None:
+    """Python has None for a standard stream that the caller has closed, as with ``2>&-``."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
 
 
 def _run_command(argv: Sequence[str] | None) -> Exit | None:

@@ -169,7 +169,7 @@ async def until_signal(
 
 
 def _configure_logging(config: Config) -> None:
-    handler = DroppingHandler(sys.stderr) if sys.stderr else logging.NullHandler()
+    handler = DroppingHandler(sys.stderr)
     handler.setFormatter(JsonLines() if config.log_format == "json" else TextLines())
     logging.basicConfig(handlers=[handler], level=config.log_level.upper(), force=True)
     logging.getLogger("aiohttp.server").addFilter(_shorten_client_errors)

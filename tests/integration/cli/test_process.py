@@ -126,3 +126,10 @@ async def test_a_node_runs_without_standard_error(tmp_path: Path) -> None:
     program = ("sh", "-c", 'exec "$@" 2>&-', "sh", *EAGLE_NODE)
     async with eagle_node(tmp_path, program=program) as node:
         assert await node.terminate() == 0
+
+
+async def test_a_command_takes_closed_streams_for_empty_ones() -> None:
+    closed = ("sh", "-c", 'exec "$@" <&- >&-', "sh", *EAGLE_NODE)
+    assert not (await run([*closed, "version"])).stderr
+    with pytest.raises(CommandFailed, match=r"eagle-node: .*token"):
+        await run([*closed, "join", "127.0.0.1", "-"])
