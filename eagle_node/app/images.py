@@ -472,7 +472,7 @@ class CachedImages(Struct, frozen=True):
             return "pinned the layers that are cached; for the rest, preheat it and pin it again"
         return "stays until it is unpinned"
 
-    async def _unpin(self, _: KnownImage, own: list[Digest]) -> str:
+    async def _unpin(self, image: KnownImage, own: list[Digest]) -> str:
         """Unpin the blobs that no other pinned image needs. Tags of one image share their pin."""
         pinned = filter(self._is_pinned, self._present())
         others = [each for each in pinned if set(self._own_blobs(each)) != set(own)]
@@ -480,7 +480,7 @@ class CachedImages(Struct, frozen=True):
         if not (free := [digest for digest in own if digest not in needed]):
             why = f"{needed[own[0]]} has the same layers and is pinned"
             raise ApiError(f"{why}; unpin it first", status=409)
-        await self.cache.space.pin(*free, pinned=False)
+        await self.cache.space.pin(*image.sizes.keys() - needed, pinned=False)  # also lost ones
         if all(map(self.cache.space.is_pinned, free)):
             return f"unpinned, but it stays: {_IS_REPLICA}"
         return "may be evicted"
@@ -491,7 +491,8 @@ class CachedImages(Struct, frozen=True):
         needed = {digest for each in others for digest in each.sizes}
         is_pinned = self._is_pinned(image)
         pins = set(filter(self.cache.space.has_pin, own))
-        if (is_pinned and pins) or pins - needed:  # else nobody could name and remove those pins
+        # An evicted image loses its name, so its pins could not be removed.
+        if (is_pinned and pins) or pins - needed:
             raise ApiError(f"{image.name} is pinned; unpin it first", status=409)
         if is_pinned:
             raise ApiError(f"{image.name} stays: {_IS_REPLICA}", status=409)

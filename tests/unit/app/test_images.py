@@ -165,6 +165,15 @@ async def test_an_image_keeps_its_name_while_some_of_its_layers_are_pinned(
     assert len(node.cache) == 0
 
 
+async def test_a_lost_layer_is_unpinned_with_its_image(node: CachedImages) -> None:
+    node.images.record_manifest(NGINX, "1.27", MANIFEST, manifest(BASE))
+    await store(node, CONFIG, BASE)
+    await node.act("nginx:1.27", "pin")
+    node.cache.space.remove(LAYER)
+    await node.act("nginx:1.27", "unpin")
+    assert not node.cache.space.has_pin(LAYER)
+
+
 async def test_shared_layers_survive_unpin_and_evict(node: CachedImages) -> None:
     node.images.record_manifest(APP, "1", MANIFEST, manifest(BASE, TOP))
     node.images.record_manifest(APP, "2", SECOND, manifest(BASE, config=OTHER))
