@@ -116,7 +116,7 @@ class Problems(Struct, frozen=True, kw_only=True):
                 "disk; pulls pass through meanwhile, and this node shares no new layers"
             )
             yield warning("disk", problem, remedy)
-        if self.cache.space.has_lost_index:
+        if self.cache.space.needs_restart:
             text = f"files in {self.data_dir} were deleted, moved or hidden while the node runs"
             yield warning("disk", text, "restart the node: until then, its state may not be saved")
 

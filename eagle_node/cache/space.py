@@ -89,10 +89,12 @@ class Space:
         """Called before the files of a verified blob are deleted."""
         self.on_loss: list[Callable[[], None]] = []
         """Called after blobs are forgotten because another program has deleted their files."""
-        self._unsampled: list[Digest] = []
+        self._unchecked: set[Digest] = set()
+        """The blobs whose files have not been looked for in this round."""
         self._has_seen_index = False
-        self.has_lost_index = False
-        """Whether the index has been deleted or moved, mostly with the directory around it."""
+        self._is_index_missing = False
+        self._may_have_unknown_blobs = False
+        """Whether blobs were forgotten while the whole directory was gone. It may have returned."""
 
     async def __aenter__(self) -> Self:
         with suppress(DiskFailure):
@@ -120,6 +122,11 @@ class Space:
             return problem
         why_full = self._inventory.why_full()
         return f"the disk of {self._root} {why_full}" if why_full else ""
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether the directory was deleted, moved or hidden. Only a start reads it anew."""
+        return self._is_index_missing or self._may_have_unknown_blobs
 
     def fits(self, size: int) -> bool:
         """Whether the cache can keep a blob of ``size`` bytes once no other blob is in use."""
@@ -435,14 +442,20 @@ class Space:
 
     def remove(self, digest: Digest) -> None:
         """Forget and delete a verified blob. If uploads read it, its space is free after them."""
-        size = self._inventory.remove_verified(digest)
-        self._origins.remove_header(digest)
-        for listener in self.on_drop:
-            listener(digest)
+        size = self._forget(digest)
         file = self._open.cache_file(digest)
         if file is not None:
             self._open.retire(file)
         self._delete(digest, size if file is None else 0)
+
+    def _forget(self, digest: Digest) -> int:
+        """Forget a verified blob, and return its size. Its files are not touched."""
+        size = self._inventory.remove_verified(digest)
+        self._unchecked.discard(digest)
+        self._origins.remove_header(digest)
+        for listener in self.on_drop:
+            listener(digest)
+        return size
 
     def _end_uploads(self, needed: int) -> int:
         """Close retired files for ``needed`` bytes. Returns how many are still needed."""
@@ -488,9 +501,8 @@ class Space:
 
     async def _check_files(self) -> None:
         """Look for the index and a few blobs. If one of those blobs is gone, look for all."""
-        self._unsampled = self._unsampled or list(self._blobs)
-        sample = self._unsampled[-_SAMPLE:]
-        del self._unsampled[-_SAMPLE:]
+        self._unchecked = self._unchecked or set(self._blobs)
+        sample = [self._unchecked.pop() for _ in range(min(_SAMPLE, len(self._unchecked)))]
 
         def look() -> tuple[bool, list[Digest]]:
             has_index = not files.is_deleted(self._disk, self._root / files.INDEX)
@@ -498,20 +510,25 @@ class Space:
 
         has_index, deleted = await self._disk.run(look)
         self._has_seen_index |= has_index  # a start on a full disk makes none
-        self.has_lost_index = self._has_seen_index and not has_index
+        self._is_index_missing = self._has_seen_index and not has_index
         if any(each in self._blobs for each in deleted):
             await self._forget_deleted()
 
     async def _forget_deleted(self) -> None:
-        """A blob that is in use stays until a later check, because its open file is whole."""
+        """Nothing is deleted, because the directory may return, as after a mount.
+
+        An open blob stays until a later check. So does one that was replaced during the search.
+        """
+        self._unchecked = set(self._blobs)
         found = await self._disk.run(files.find_deleted, self._disk, self._root, list(self._blobs))
-        lost = [each for each in found if each in self._blobs and not self._open.has_users(each)]
+        lost = [each for each in found if each in self._unchecked and each not in self._open]
         if not lost:
             return
         text = "%d blobs were deleted from %s by another program; they are fetched when needed"
         log.warning(text, len(lost), self._root)
+        self._may_have_unknown_blobs |= self._is_index_missing
         for digest in lost:
-            self.remove(digest)
+            self._forget(digest)
         for listener in self.on_loss:
             listener()
 

@@ -392,9 +392,8 @@ async def test_a_replica_is_copied_again_if_the_cache_of_a_running_node_is_delet
             await until_value(lambda: holders(first), {IMAGE: ["a", "b"]}.__eq__)
             cache = second.directory / "data" / "cache"
             cache.rename(tmp_path / "moved")
-            await second.until_status(lambda status: "restart the node" in str(status["problems"]))
-            await until(lambda: len(list(cache.glob("*/*/data"))) == len(image.blobs))
-            await until_value(lambda: holders(first), {IMAGE: ["a", "b"]}.__eq__)
+            await second.until_status(lambda status: "were deleted" in str(status["problems"]))
+            await until(lambda: second.log().count("this node is a replica") == 2)
             await first.terminate()
             await pull_image(second, image)
 

@@ -14,6 +14,7 @@ import pytest
 from eagle_node.cache.blob_file import WrongPiece
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.files import BUFFER_SIZE
+from eagle_node.cache.space import WATCH_S
 from eagle_node.common import clock
 from eagle_node.common.errors import DigestMismatch
 from eagle_node.common.layout import piece_size_of
@@ -177,7 +178,28 @@ async def test_deleted_blobs_are_forgotten_though_nobody_asks_for_them(cache: Bl
     for digest in deleted:
         shutil.rmtree(cache.directory(digest))
     await lost.wait()
-    assert (list(cache.blobs()), cache.used, cache.space.has_lost_index) == ([kept], 1000, False)
+    assert (list(cache.blobs()), cache.used, cache.space.needs_restart) == ([kept], 1000, False)
+
+
+async def test_a_directory_that_returns_keeps_its_blobs_for_the_next_start(tmp_path: Path) -> None:
+    """It may hold the only replica of an import."""
+    root, aside = tmp_path / "cache", tmp_path / "aside"
+    returned = asyncio.Event()
+
+    def move_back() -> None:
+        shutil.rmtree(root, ignore_errors=True)
+        aside.rename(root)
+        returned.set()
+
+    async with make_cache(root) as cache:
+        await ingest(cache, DATA)
+        cache.space.on_loss.append(move_back)
+        root.rename(aside)
+        await returned.wait()
+        await asyncio.sleep(1.5 * WATCH_S)
+        assert (DIGEST in cache, cache.space.needs_restart) == (False, True)
+    async with make_cache(root) as cache:
+        assert await read_back(cache, DIGEST) == DATA
 
 
 async def test_a_lack_of_descriptors_loses_no_blob(cache: BlobCache) -> None:
