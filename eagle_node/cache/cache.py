@@ -97,6 +97,7 @@ class BlobCache:
             index=self._index,
             metrics=metrics,
         )
+        self.space.on_loss.append(self._report_loss)
 
         self._created: dict[BlobFile, BlobHandle] = {}
         """The handle of each file between `create` and `release`."""
@@ -679,8 +680,17 @@ class BlobCache:
         if self._store is not None:
             self._store.file_changed(digest)
 
+    def _report_loss(self, sizes: Mapping[Digest, int]) -> None:
+        """They may be thousands, so `Space` logs one line for all."""
+        for digest, size in sizes.items():
+            pieces = max(1, -(-size // layout_of(size).piece_size))
+            self._record_damage(digest, pieces, "it was deleted, and is fetched again when needed")
+
     def _report_damage(self, digest: Digest, pieces: int, text: str) -> None:
         log.warning("blob %s: %s", digest, text, extra={"has_event": True})
+        self._record_damage(digest, pieces, text)
+
+    def _record_damage(self, digest: Digest, pieces: int, text: str) -> None:
         self._metrics.cache_damaged_pieces.inc(pieces)
         for listener in self.on_damage:
             listener(digest, text)

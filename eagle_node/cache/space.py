@@ -87,8 +87,8 @@ class Space:
         """The blobs whose directories wait for their deletion. Threads change it too."""
         self.on_drop: list[Callable[[Digest], None]] = []
         """Called before the files of a verified blob are deleted."""
-        self.on_loss: list[Callable[[], None]] = []
-        """Called after blobs are forgotten because another program has deleted their files."""
+        self.on_loss: list[Callable[[Mapping[Digest, int]], None]] = []
+        """Called with the sizes of blobs whose files another program has deleted."""
         self._unchecked: set[Digest] = set()
         """The blobs whose files have not been looked for in this round."""
         self._has_seen_index = False
@@ -527,10 +527,9 @@ class Space:
         text = "%d blobs were deleted from %s by another program; they are fetched when needed"
         log.warning(text, len(lost), self._root)
         self._may_have_unknown_blobs |= self._is_index_missing
-        for digest in lost:
-            self._forget(digest)
+        sizes = {digest: self._forget(digest) for digest in lost}
         for listener in self.on_loss:
-            listener()
+            listener(sizes)
 
     async def _watch_disk(self) -> None:
         while True:

@@ -132,7 +132,6 @@ class Replicas:
         self._shortages: dict[Digest, str] = {}
         catalog.on_change.append(self._follow_catalog)
         self._cache.on_damage.append(lambda *_: self.wake())
-        self._cache.space.on_loss.append(self.wake)
         self._follow_catalog()
 
     def add_to(self, app: web.Application) -> None:

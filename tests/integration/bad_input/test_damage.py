@@ -178,8 +178,8 @@ async def test_the_first_pull_after_damage_gets_the_right_bytes(
     await cluster.prepare(place, *sizes)
     cache = node.directory / "data" / "cache"
     await until(lambda: is_closed(node, *sizes))
-    allowed = {each: damage(blob_directory(cache, each), size) for each, size in sizes.items()}
     pieces = await damaged_pieces(node)
+    allowed = {each: damage(blob_directory(cache, each), size) for each, size in sizes.items()}
     received = (await traffic(node))["peer_download_bytes"]
 
     await pull(cluster, tag, *sizes)

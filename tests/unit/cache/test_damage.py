@@ -173,11 +173,10 @@ async def test_a_lost_blob_is_a_miss_and_can_be_cached_again(
 async def test_deleted_blobs_are_forgotten_though_nobody_asks_for_them(cache: BlobCache) -> None:
     """Else ``keep`` and preheat jobs would count them as cached."""
     kept, *deleted = [await ingest(cache, content(1000, seed)) for seed in range(40)]
-    lost = asyncio.Event()
-    cache.space.on_loss.append(lost.set)
+    reports = reports_of(cache)
     for digest in deleted:
         shutil.rmtree(cache.directory(digest))
-    await lost.wait()
+    assert {await reports.get() for _ in deleted} == set(deleted)
     assert (list(cache.blobs()), cache.used, cache.space.needs_restart) == ([kept], 1000, False)
 
 
@@ -186,7 +185,7 @@ async def test_a_directory_that_returns_keeps_its_blobs_for_the_next_start(tmp_p
     root, aside = tmp_path / "cache", tmp_path / "aside"
     returned = asyncio.Event()
 
-    def move_back() -> None:
+    def move_back(_: object) -> None:
         shutil.rmtree(root, ignore_errors=True)
         aside.rename(root)
         returned.set()
