@@ -670,7 +670,7 @@ class BlobCache:
             self.space.delete_suspended(digest)
         else:
             return
-        pieces = max(1, -(-stored.stored_bytes // layout_of(stored.size).piece_size))
+        pieces = _lost_pieces(stored.stored_bytes, stored.size)
         self._report_damage(
             digest, pieces, f"it is lost ({error.strerror}), and fetched again when needed"
         )
@@ -681,9 +681,9 @@ class BlobCache:
             self._store.file_changed(digest)
 
     def _report_loss(self, sizes: Mapping[Digest, int]) -> None:
-        """They may be thousands, so `Space` logs one line for all."""
+        """Count and announce each deleted blob. `Space` has logged one line for all of them."""
         for digest, size in sizes.items():
-            pieces = max(1, -(-size // layout_of(size).piece_size))
+            pieces = _lost_pieces(size, size)
             self._record_damage(digest, pieces, "it was deleted, and is fetched again when needed")
 
     def _report_damage(self, digest: Digest, pieces: int, text: str) -> None:
@@ -694,6 +694,11 @@ class BlobCache:
         self._metrics.cache_damaged_pieces.inc(pieces)
         for listener in self.on_damage:
             listener(digest, text)
+
+
+def _lost_pieces(stored_bytes: int, size: int) -> int:
+    """The pieces in ``stored_bytes`` of a blob of ``size`` bytes. An empty blob counts as one."""
+    return max(1, -(-stored_bytes // layout_of(size).piece_size))
 
 
 async def _wait_for_upload(file: BlobFile, timeout_s: float) -> None:
