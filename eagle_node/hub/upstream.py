@@ -25,7 +25,7 @@ from eagle_node.hub.names import (
     repository_path_of_file,
     without_commit,
 )
-from eagle_node.registry.client import RegistryClient, Resource
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.documents import DocumentQuery, Page
 from eagle_node.registry.endpoints import same_origin
@@ -42,6 +42,7 @@ from eagle_node.registry.responses import (
     content_length,
     error_for_status,
 )
+from eagle_node.registry.servers import Resource
 from eagle_node.registry.transport import Reply
 from eagle_node.upstream.interface import ByteStream, Name
 

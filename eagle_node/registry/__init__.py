@@ -12,6 +12,7 @@
 ``authenticator``  answers a 401; bearer tokens
 ``health``         failures, silence and rate limits of each registry
 ``waiting``        how long a request waits; pings; when a stale answer is used
+``servers``        which server gets a request: a mirror, the registry, or its storage
 ``client``         puts these together: check, fetch, forward
 ``authorization``  who may read what, in memory and over restarts
 ``documents``      other reads that are cached: lists, and the answers of a hub

@@ -4,34 +4,25 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
-    AsyncExitStack,
     asynccontextmanager,
     closing,
-    contextmanager,
     suppress,
 )
 from functools import partial
-from typing import Literal, NoReturn, Self
-from urllib.parse import urlencode
+from typing import NoReturn, Self
 
-from msgspec import Struct
 from msgspec.structs import replace
 from yarl import URL
 
-from eagle_node.common import clock
-from eagle_node.common.budget import DocumentCache
 from eagle_node.common.dial import DialPolicy, NamedBy
-from eagle_node.common.errors import EagleError, Unavailable, Unverifiable
-from eagle_node.common.expiring import ExpiringDict
+from eagle_node.common.errors import Unavailable, Unverifiable
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import error_text
 from eagle_node.common.tasks import Clock, RateLimit, SingleFlight, monotonic
 from eagle_node.common.values import BoundedDict, Digest, looks_like_digest
 from eagle_node.config.config import Config
-from eagle_node.registry.authenticator import Authenticator
 from eagle_node.registry.authorization import ManifestQuery, RegistryApi
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -41,14 +32,12 @@ from eagle_node.registry.credentials import (
     forwarded_credentials,
 )
 from eagle_node.registry.endpoints import (
-    LOOP_HEADER,
-    RegistryEndpoint,
     with_mirror_links,
     without_ns,
 )
 from eagle_node.registry.files import FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
-from eagle_node.registry.names import READ_METHODS, REFERRERS_TAG, BlobRef, Repository
+from eagle_node.registry.names import BlobRef
 from eagle_node.registry.redirects import check_redirect
 from eagle_node.registry.responses import (
     MAX_ERROR_BODY,
@@ -72,6 +61,7 @@ from eagle_node.registry.responses import (
     validator_of,
     whole_size,
 )
+from eagle_node.registry.servers import MAX_BLOBS, Resource, Servers
 from eagle_node.registry.transport import (
     RegistryRequest,
     Reply,
@@ -79,60 +69,14 @@ from eagle_node.registry.transport import (
     end_to_end,
     standard_headers,
 )
-from eagle_node.registry.waiting import PING_AFTER_S, Ask, Waiter, ping_of
+from eagle_node.registry.waiting import PING_AFTER_S, Waiter, ping_of
 
 log = logging.getLogger(__name__)
 _HEAD_NOT_SIGNED = frozenset({400, 403, 405, 501})
 """Statuses of a HEAD on a URL that is signed for GET: S3 and GCS sign the method too."""
 _NO_HEAD = frozenset({405, 501})
 _NOT_FOUND = frozenset({404, 410})
-_MAX_SIZES = 65536
-_MAX_REDIRECTS_KEPT = 256
-_REDIRECT_TTL_S = 240.0
-"""Registries sign the URLs of their storage for five minutes or more."""
 _NOT_FORWARDED = ("host", "expect")
-
-
-class Resource(Struct, frozen=True):
-    """A blob, file or manifest on a server, and the credentials to read it with."""
-
-    repository: Repository
-    path: str
-    subject: str
-    """Its name in messages."""
-    credentials: Credentials
-    digest: str = ""
-    is_client_url: bool = False
-    """Whether a client supplied the URL, which may be signed for GET only."""
-    size: int | None = None
-    """Its size, if that is known already."""
-    may_be_html: bool = False
-    """Whether its name is that of a web page, so that such a response is no login page."""
-    quota: str = ""
-    """The rate limit that it counts against, if the origin has several."""
-    mirrored_as: Literal["digest", "tag"] | None = None
-    """How it is named, if the registry's mirrors are asked first."""
-
-    @classmethod
-    def of(cls, blob: BlobRef, credentials: Credentials) -> Resource:
-        """A blob at its path in its repository."""
-        subject = f"blob {blob}"
-        return cls(
-            blob.repository, blob.path, subject, credentials, blob.digest, mirrored_as="digest"
-        )
-
-
-class _Read:
-    """A GET or HEAD, from its start until its reply is closed."""
-
-    def __init__(self, registry: str) -> None:
-        self.registry = registry
-        self._began_at = monotonic()
-        self.reply: Reply | None = None
-
-    @property
-    def waiting_since(self) -> float:
-        return self._began_at if self.reply is None else self.reply.waiting_since
 
 
 class RegistryClient(RegistryApi):
@@ -154,27 +98,29 @@ class RegistryClient(RegistryApi):
     ) -> None:
         self._transport = Transport(config, metrics, download, targets)
         self.endpoints = self._transport.endpoints
-        self._has_key = config.cluster_key_file is not None
         self.health = RegistryHealth(clock)
         self.pull_limits = PullLimits(metrics.pulls_remaining, clock)
         self._logins = DockerCredentials(config.docker_config, clock=clock)
-        self._authenticator = Authenticator(self._transport, self._logins, clock)
-        self._ping_after_s = ping_after_s
         self._waiter = Waiter(self._transport, self.health, ping_after_s=ping_after_s)
         self.fresh_or_stale = self._waiter.fresh_or_stale
-        self._reads: set[_Read] = set()
         self._pings = SingleFlight[str, int]("registry ping")
-        self._sizes = BoundedDict[str, int](_MAX_SIZES)
-        self._mirrored_by = BoundedDict[str, str](_MAX_SIZES)
-        """The mirror that has last sent bytes of each blob."""
-        self._wrong_copies = BoundedDict[tuple[str, str], None](_MAX_SIZES)
-        """Mirror and digest of each copy that has not had its digest."""
+        self._sizes = BoundedDict[str, int](MAX_BLOBS)
         self._clock = clock
-        self._redirects = ExpiringDict[Resource, RegistryRequest](
-            _MAX_REDIRECTS_KEPT, _REDIRECT_TTL_S, clock=clock, kind=DocumentCache
-        )
-        """The request to a blob's storage, which is repeated for ranges."""
         self.own_login = self._logins.get
+        self._servers = Servers(
+            self._transport,
+            self._logins,
+            self._waiter,
+            self.health,
+            sizes=self._sizes,
+            has_key=config.cluster_key_file is not None,
+            ping_after_s=ping_after_s,
+            clock=clock,
+        )
+        self.read = self._servers.read
+        self.is_slow = self._servers.is_slow
+        self.note_wrong_bytes = self._servers.note_wrong_bytes
+        self.has_private_mirror = self._servers.has_private_mirror
 
     async def __aenter__(self) -> Self:
         await self._transport.__aenter__()
@@ -186,13 +132,6 @@ class RegistryClient(RegistryApi):
     async def __aexit__(self, *error: object) -> None:
         await self._waiter.aclose()
         await self._transport.__aexit__(*error)
-
-    def is_slow(self, registry: str) -> bool:
-        """Whether a read has been waiting for a response, or for more of it, for some seconds."""
-        oldest = monotonic() - self._ping_after_s
-        return any(
-            each.registry == registry and each.waiting_since < oldest for each in self._reads
-        )
 
     def remember_size(self, digest: Digest, size: int) -> None:
         """Cache a blob's size from a manifest. Some registries send no Content-Length."""
@@ -206,27 +145,11 @@ class RegistryClient(RegistryApi):
         """Take back all of `remember_size`."""
         self._sizes.clear()
 
-    def note_wrong_bytes(self, digest: Digest) -> None:
-        """A download has not had its digest. A mirror that has sent it is asked last for it."""
-        if (mirror := self._mirrored_by.pop(digest, None)) is not None:
-            text = "mirror %s has sent wrong bytes for %s; it is now asked last for that blob"
-            log.warning(text, mirror, digest)
-            self._wrong_copies[mirror, digest] = None
-
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials for the registry and its mirrors: without a login, anonymous ones."""
         if credentials == NODE_CREDENTIALS and await self.has_private_mirror(registry):
             return credentials
         return await self._logins.effective(registry, credentials)
-
-    async def has_private_mirror(self, registry: str) -> bool:
-        """Whether a mirror of ``registry`` gets a login that is only for this node's clients."""
-        if self._has_key:
-            return False
-        for mirror in self.endpoints.mirrors_of(registry):
-            if await self._logins.effective(mirror.name, NODE_CREDENTIALS) != ANONYMOUS:
-                return True
-        return False
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """GET or HEAD a manifest.
@@ -243,7 +166,7 @@ class RegistryClient(RegistryApi):
                 return await self._manifest(query, resource)
             except Unavailable:
                 # A pull by digest may begin like a push, at a site that reaches only its mirrors.
-                if not is_digest or not self._mirrors_for(mirrored):
+                if not is_digest or not self._servers.mirrors_for(mirrored):
                     raise
         return await self._manifest(query, mirrored)
 
@@ -317,7 +240,7 @@ class RegistryClient(RegistryApi):
         url = endpoint.url(path, without_ns(query))
         headers = end_to_end(standard_headers(headers), *_NOT_FORWARDED)
         request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
-        async with self._send(request, credentials, protection_space=path) as reply:
+        async with self._servers.send(request, credentials, protection_space=path) as reply:
             received = end_to_end(reply.headers)
             reply.headers = with_mirror_links(received, base=endpoint.base, registry=registry)
             yield reply
@@ -341,7 +264,7 @@ class RegistryClient(RegistryApi):
         headers = end_to_end(headers, *_NOT_FORWARDED)
         request = RegistryRequest(endpoint, method, url, headers, body, named_by, follow=False)
         if endpoint.name in self.endpoints.configured and "/v2/" in url.path:
-            sending = self._send(request, credentials, protection_space=None)
+            sending = self._servers.send(request, credentials, protection_space=None)
         else:
             sending = self._transport.send(request)
         async with sending as reply:
@@ -386,7 +309,7 @@ class RegistryClient(RegistryApi):
         async with self.read("HEAD", resource, {}) as reply:
             if 200 <= reply.status < 300:
                 size = None if content_coding(reply.headers) else content_length(reply.headers)
-                self._refuse_web_page(resource, reply, size)
+                self._servers.refuse_web_page(resource, reply, size)
                 return FileState(size=size, validator=validator_of(reply.headers))
             may_be_signed = reply.was_redirected or resource.is_client_url
             if reply.status not in (_HEAD_NOT_SIGNED if may_be_signed else _NO_HEAD):
@@ -404,7 +327,7 @@ class RegistryClient(RegistryApi):
         range, and `RangesNotSupported` if it sends the range encoded.
         """
         subject = resource.subject
-        async with self._get(resource, wanted) as reply:
+        async with self._servers.get(resource, wanted) as reply:
             size = await self._checked_size(resource, wanted, reply)
             body: ReadInto = reply.read_into
             known = resource.size or self._sizes.get(resource.digest)
@@ -430,53 +353,6 @@ class RegistryClient(RegistryApi):
         async with self.open(resource, wanted) as stream:
             yield stream
 
-    @asynccontextmanager
-    async def _get(self, resource: Resource, wanted: RequestedRange) -> AsyncIterator[Reply]:
-        """A range goes straight to the storage that the registry has just redirected to."""
-        if wanted.headers() and (reply := await self._get_from_storage(resource, wanted)):
-            with closing(reply), self._watching_server(resource, reply):
-                yield reply
-            return
-        async with self.read("GET", resource, wanted.headers(), is_for_thread=True) as reply:
-            if reply.was_redirected and reply.status in (200, 206):
-                self._redirects[resource] = reply.request
-            with self._watching_server(resource, reply):
-                yield reply
-
-    @contextmanager
-    def _watching_server(self, resource: Resource, reply: Reply) -> Iterator[None]:
-        """Note who sends the blob. If its body stalls in the block, another server resumes it."""
-        mirrors = self.endpoints.mirrors_of(resource.repository.registry)
-        server = reply.request.endpoint
-        if server in mirrors:
-            self._mirrored_by[resource.digest] = server.name
-        else:
-            self._mirrored_by.pop(resource.digest, None)
-        try:
-            yield
-        finally:
-            if reply.stall and resource.mirrored_as and mirrors:
-                log.info(
-                    "%s: its server is asked last for a while: %s", resource.subject, reply.stall
-                )
-                self.health.stalled(server.name, reply.stall, is_mirror=server in mirrors)
-                self._redirects.pop(resource, None)
-
-    async def _get_from_storage(self, resource: Resource, wanted: RequestedRange) -> Reply | None:
-        """None at any failure: the signature of the URL may have expired."""
-        request = self._redirects.get(resource)
-        if request is None or (request.endpoint.name, resource.digest) in self._wrong_copies:
-            return None
-        with suppress(Unavailable, TimeoutError):
-            headers = {**request.headers, **wanted.headers()}
-            async with clock.timeout(self._transport.timeout_s):
-                reply = await self._transport.open(replace(request, headers=headers))
-            if reply.status == 206:
-                return reply
-            reply.close()
-        self._redirects.pop(resource, None)
-        return None
-
     async def _checked_size(
         self, resource: Resource, wanted: RequestedRange, reply: Reply
     ) -> int | None:
@@ -487,174 +363,8 @@ class RegistryClient(RegistryApi):
             size = whole_size(wanted, reply.headers, source=reply.name, subject=resource.subject)
         else:
             await self.raise_for_status(reply, resource, "BLOB_UNKNOWN")
-        self._refuse_web_page(resource, reply, size)
+        self._servers.refuse_web_page(resource, reply, size)
         return size
-
-    def _refuse_web_page(self, resource: Resource, reply: Reply, size: int | None) -> None:
-        """Refuse an HTML response, unless its size matches a manifest's descriptor.
-
-        Some servers send all blobs as text/html, but a login page must not count as a permission.
-        """
-        is_known = size is not None and self._sizes.get(resource.digest) == size
-        if is_known or resource.may_be_html:
-            return
-        try:
-            check_content_type(reply, resource.subject)
-        except Unavailable as error:
-            reply.stall = str(error)
-            raise
-
-    @asynccontextmanager
-    async def read(
-        self,
-        method: str,
-        resource: Resource,
-        headers: Mapping[str, str],
-        *,
-        is_for_thread: bool = False,
-        follows: bool = True,
-        body: bytes | None = None,
-    ) -> AsyncIterator[Reply]:
-        """The response to a read, whatever its status. A GET or HEAD ``follows`` redirects.
-
-        A POST with a ``body`` must change nothing, because it may be sent twice. As in containerd,
-        the first mirror that succeeds is used; after any other outcome or a timeout the next one is
-        asked, and at last the registry. For a blob, the server that has stalled last comes last.
-        A mirror that has sent wrong bytes of that blob comes after all others.
-        """
-        repository = resource.repository
-        endpoint = self.endpoints.of(repository.registry)
-        url = endpoint.url(resource.path)
-        headers = {"Accept": "*/*", **headers, "Accept-Encoding": "identity"}
-        request = RegistryRequest(
-            endpoint,
-            method,
-            url,
-            headers,
-            body,
-            named_by=repository.named_by,
-            follow=follows,
-            is_for_thread=is_for_thread,
-            quota=resource.quota,
-        )
-        async with AsyncExitStack() as held:
-
-            async def ask_registry() -> Reply:
-                return await held.enter_async_context(
-                    self._send(request, resource.credentials, protection_space=repository.name)
-                )
-
-            servers: list[tuple[str, Ask]] = [
-                (each.name, partial(self._ask_mirror, each, request, resource, held))
-                for each in self._mirrors_for(resource)
-            ]
-            if not servers:
-                yield await ask_registry()
-                return
-            servers.append((endpoint.name, ask_registry))
-            if is_for_thread:
-                servers.sort(key=lambda server: self.health.stalled_at(server[0]))
-            servers.sort(key=lambda server: (server[0], resource.digest) in self._wrong_copies)
-            yield await self._waiter.first_success(servers, ask_registry)
-
-    def _mirrors_for(self, resource: Resource) -> list[RegistryEndpoint]:
-        """A silent one is left out, until that is forgotten or it has answered a ping."""
-        if resource.mirrored_as is None:
-            return []
-        return [
-            each
-            for each in self.endpoints.mirrors_of(resource.repository.registry)
-            if (each.config.resolves_tags or resource.mirrored_as == "digest")
-            and not self.health.is_silent(each.name)
-        ]
-
-    async def _ask_mirror(
-        self,
-        mirror: RegistryEndpoint,
-        request: RegistryRequest,
-        resource: Resource,
-        held: AsyncExitStack,
-    ) -> Reply | None:
-        """A successful reply, which ``held`` closes; else None.
-
-        A client's credentials are for the registry alone. A mirror gets this node's login for it,
-        but without a cluster key only for this node's own clients.
-        """
-        registry = resource.repository.registry
-        url = mirror.url(resource.path, urlencode({"ns": registry}))
-        headers = {**request.headers, LOOP_HEADER: self.endpoints.loop_token}
-        request = replace(request, endpoint=mirror, url=url, headers=headers)
-        may_log_in = self._has_key or resource.credentials == NODE_CREDENTIALS
-        credentials = NODE_CREDENTIALS if may_log_in else ANONYMOUS
-        sending = self._send(
-            request, credentials, protection_space=resource.repository.name, origin=registry
-        )
-
-        def answers_pings() -> bool:
-            return not self.health.is_silent(mirror.name)
-
-        async with AsyncExitStack() as attempt:
-            try:
-                async with clock.timeout(self._ping_after_s, unless=answers_pings):
-                    reply = await attempt.enter_async_context(sending)
-                if reply.status == 200:
-                    self._refuse_web_page(resource, reply, content_length(reply.headers))
-            except (EagleError, TimeoutError) as error:
-                outcome = error_text(error)
-            else:
-                if reply.status in (200, 206):
-                    held.push_async_exit(attempt.pop_all())
-                    return reply
-                outcome = f"it answers {reply.status}"
-        log.info("%s: not from mirror %s: %s", resource.subject, mirror.name, outcome)
-        return None
-
-    @asynccontextmanager
-    async def _send(
-        self,
-        request: RegistryRequest,
-        credentials: Credentials,
-        *,
-        protection_space: str | None,
-        origin: str = "",
-    ) -> AsyncIterator[Reply]:
-        """Send the request if `RegistryHealth` admits it, and record the result there.
-
-        Without ``protection_space`` the request's headers already contain ``credentials``. A write
-        is waited for as long as its client waits. A request to a mirror names its ``origin``.
-        """
-        registry = request.endpoint.name
-        effective = await self._logins.effective(registry, credentials)
-        send = partial(self._transport.open, request)
-        if protection_space is not None:
-            send = partial(self._authenticator.open, request, credentials, protection_space)
-        read = _Read(origin or registry)
-        sent_at = self._clock()
-        is_plain_read = request.method in READ_METHODS and request.body is None
-        if is_plain_read or isinstance(request.body, bytes):  # the body of a write is streamed
-            self.health.admit(registry, effective, request.quota)
-            send = partial(self._waiter.response, request, send)
-            self._reads.add(read)
-        try:
-            try:
-                reply = await send()
-            except EagleError as error:
-                self.health.failed(registry, effective, error, sent_at)
-                raise
-            read.reply = reply
-            with closing(reply):
-                status = 307 if reply.was_redirected else reply.status
-                self.health.answered(
-                    registry,
-                    effective,
-                    status,
-                    reply.headers,
-                    request.quota,
-                    is_optional=_is_signature_lookup(request),
-                )
-                yield reply
-        finally:
-            self._reads.discard(read)
 
     async def raise_for_status(self, reply: Reply, resource: Resource, not_found: str) -> NoReturn:
         """Raise the error in a reply. ``not_found`` is the OCI code of a 404 that has none."""
@@ -701,11 +411,6 @@ class RegistryClient(RegistryApi):
             return await self._pings.run(ping.endpoint.name, status) == reply.status
         except Unavailable:
             return False
-
-
-def _is_signature_lookup(request: RegistryRequest) -> bool:
-    """Whether it asks for signatures as a preheat does. A runtime that needs them sends a GET."""
-    return request.method == "HEAD" and REFERRERS_TAG.fullmatch(request.url.name) is not None
 
 
 def _is_same_resource(reply: Reply, resource: Resource) -> bool:

@@ -11,12 +11,13 @@ from yarl import URL
 
 from eagle_node.common.errors import Denied
 from eagle_node.common.values import Digest, Origin
-from eagle_node.registry.client import RegistryClient, Resource
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.documents import MAX_PATH, DocumentQuery, Page
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef, Repository, oci_error
 from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRange
+from eagle_node.registry.servers import Resource
 from eagle_node.upstream.interface import ByteStream, Name
 
 _BLOB_PATH = re.compile(r"/v2/([a-z0-9._/-]+)/blobs/(sha256:[0-9a-f]{64})")

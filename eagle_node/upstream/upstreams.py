@@ -72,7 +72,7 @@ class Upstreams(RegistryApi):
         return self._client.is_slow(registry)
 
     def note_wrong_bytes(self, digest: Digest) -> None:
-        """See `RegistryClient.note_wrong_bytes`."""
+        """See `Servers.note_wrong_bytes`."""
         self._client.note_wrong_bytes(digest)
 
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:

@@ -8,11 +8,12 @@ from contextlib import AbstractAsyncContextManager
 from msgspec import Struct
 
 from eagle_node.common.values import Origin, digest_hex
-from eagle_node.registry.client import RegistryClient, Resource
+from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.names import BlobRef, file_name
 from eagle_node.registry.responses import BlobPermission, RequestedRange
+from eagle_node.registry.servers import Resource
 from eagle_node.upstream.interface import ByteStream, Name
 
 
