@@ -36,12 +36,13 @@ _USER_INFO = re.compile(
 """``//user:password@``, also percent-encoded as part of another URL. It may have apostrophes."""
 _PASSWORD = re.compile(
     rf"((?:://|(?<![^{_END}=,(])(?!(?:[\da-f]*:){{2}}[\da-f:.]*/\d{{1,3}}@))"
-    rf"[^{_END}/?#@:=]{{0,250}}:)(?!//)[^{_END}]{{1,1000}}@(?!sha\d+(?![\w.-]))",
+    rf"[^{_END}/?#:=]{{0,250}}:)(?!//)[^{_END}]{{1,1000}}@(?!sha\d+(?![\w.-]))",
     re.IGNORECASE,
 )
 """``user:password@`` without a scheme, or with a ``/``, ``?`` or ``#`` in the password, which no
 URL may have and people write. ``host:80/path@part`` looks the same, so what is before the colon
-stays. IPv6 addresses with an interface (``2001:db8::7/64@eth0``) and image digests are none."""
+stays. The user may be an e-mail address. IPv6 addresses with an interface
+(``2001:db8::7/64@eth0``) and image digests are none."""
 _SECRET_NAME = "|".join(
     [*sorted(_SECRET_NAMES), *(rf"{each}[\w.-]{{0,40}}" for each in _SECRET_PREFIXES)]
 )
