@@ -110,6 +110,10 @@ class ApiClient:
         other.url = f"{self._own_url}/v1/nodes/{quote(printable(node), safe='')}"
         return other
 
+    @property
+    def _is_forwarded(self) -> bool:
+        return self.url != self._own_url
+
     async def __aenter__(self) -> Self:
         self._resources = AsyncExitStack()
         connector = None
@@ -342,8 +346,7 @@ class ApiClient:
                 status = response.status
                 body = await response.read()
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            where = f"{self.url} ({self._socket})" if self._socket else self.url
-            raise NoAnswer(f"no node answers at {where}: {error_text(error)}") from error
+            raise self._no_answer(error) from error
         try:
             if status not in (200, also):
                 raise self._refusal(path, status, body)
@@ -351,11 +354,16 @@ class ApiClient:
         except ValueError as error:
             raise Unavailable(f"{self.url}{path} is not a node's API: {error}") from error
 
+    def _no_answer(self, error: Exception) -> NoAnswer:
+        where = f"{self._own_url} ({self._socket})" if self._socket else self._own_url
+        if self._is_forwarded and isinstance(error, TimeoutError):
+            return NoAnswer(f"no answer within {self._timeout_s:g} s, asked through {where}")
+        return NoAnswer(f"no node answers at {where}: {error_text(error)}")
+
     def _refusal(self, path: str, status: int, body: bytes) -> ApiRefused:
         """Raises `ValueError` unless ``body`` is a problem document."""
         detail = schema.decode(body, schema.Problem).detail
-        is_forwarded = "/v1/nodes/" in self.url  # its URL would only confuse
-        text = detail if is_forwarded else f"{self.url}{path} answered {status}: {detail}"
+        text = detail if self._is_forwarded else f"{self.url}{path} answered {status}: {detail}"
         return ApiRefused(text, status=status, detail=detail)
 
 

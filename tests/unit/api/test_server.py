@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -290,6 +291,22 @@ async def test_a_failed_forwarded_body_ends_the_connection(node: FakeNode, lengt
     ):
         with pytest.raises(Unavailable, match="no node answers"):
             await client.of_node("host-b").status()
+
+
+async def test_a_frozen_node_does_not_make_the_forwarding_one_seem_absent(node: FakeNode) -> None:
+    thawed = asyncio.Event()
+
+    async def answer(_: web.Request) -> web.Response:
+        await thawed.wait()
+        return web.Response()
+
+    async with (
+        web_server(web.get("/v1/status", answer)) as node.others["host-b"],
+        ApiClient(node.url, timeout_s=0.1) as client,
+    ):
+        with pytest.raises(Unavailable, match=rf"^no answer within 0\.1 s, .* through {node.url}$"):
+            await client.of_node("host-b").status()
+        thawed.set()
 
 
 async def test_an_unreachable_node_is_named(node: FakeNode, client: ApiClient) -> None:
