@@ -343,7 +343,7 @@ class NodeControl:
         if digest in self._cache:
             self._publish("blob-changed", digest, "is only in containerd's store")
         else:
-            self._publish("blob-evicted", digest, "was evicted")
+            self._publish("blob-evicted", digest, "has left the cache")
 
     def _blob_damaged(self, digest: Digest, text: str) -> None:
         self._publish("blob-damaged", digest, f"is damaged: {text}")
