@@ -36,7 +36,7 @@ from eagle_node.common.errors import (
     StartError,
     Unavailable,
 )
-from eagle_node.common.layout import MAX_SIZE, layout_of
+from eagle_node.common.layout import layout_of
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import TaskSet, monotonic, shield
@@ -302,10 +302,9 @@ class BlobCache:
         """An empty file for a download. It takes space as bytes arrive.
 
         The blob stays in the cache afterwards, unless it is too large, is here from another origin,
-        or does not fit on the disk. Raises `Unavailable` for an impossible size, and `Overloaded`.
+        or does not fit on the disk. Raises `Overloaded`, and the errors of `files.check_size`.
         """
-        if size > MAX_SIZE:
-            raise Unavailable(f"{digest} cannot have {size} bytes, above the maximum blob size")
+        files.check_size(digest, size)
         handle = await self._create(digest, size, origin)
         self._created[handle.file] = handle
         return handle.file

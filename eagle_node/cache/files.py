@@ -20,6 +20,7 @@ import glob
 import hashlib
 import logging
 import os
+import resource
 import shutil
 import sys
 import tempfile
@@ -36,11 +37,12 @@ from msgspec.structs import replace
 from eagle_node.cache.disk import PROCESS_LIMITS, Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
 from eagle_node.common import json
-from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded
+from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded, Unavailable
 from eagle_node.common.files import memory_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore, TableStore
+from eagle_node.common.text import format_size
 from eagle_node.common.threads import call_in_loop, start_thread
 from eagle_node.common.values import UNKNOWN, Digest, Origin, digest_hex, parse_digest
 
@@ -315,6 +317,21 @@ def remove(disk: Disk, directory: Path) -> None:
             data = _open(directory / DATA, os.O_PATH)
         shutil.rmtree(directory, ignore_errors=True)
     del data
+
+
+def check_size(digest: Digest, size: int) -> None:
+    """Raise `Unavailable` for an impossible size, and `DiskFailure` above ``RLIMIT_FSIZE``.
+
+    That limit also holds for a window in memory, whose bytes keep their offsets in the blob.
+    """
+    if size > MAX_SIZE:
+        raise Unavailable(f"{digest} cannot have {size} bytes, above the maximum blob size")
+    limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    if limit != resource.RLIM_INFINITY and size > limit:
+        raise DiskFailure(
+            f"{digest} has {format_size(size)}, but files here may have {format_size(limit)}",
+            remedy="start the node without that limit: ulimit -f unlimited, or LimitFSIZE=infinity",
+        )
 
 
 def drop_pages(directory: Path) -> None:

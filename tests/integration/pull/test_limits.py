@@ -13,7 +13,7 @@ from eagle_node.api.client import ApiClient
 from eagle_node.registry.responses import OCI_MANIFEST
 from tests.support import MIB, http
 from tests.support.images import random_image
-from tests.support.node import PATIENT, UNMEASURED
+from tests.support.node import EAGLE_NODE, PATIENT, UNMEASURED
 from tests.support.origin import Behaviour
 from tests.support.pulls import blob_url, manifest_url, pull_blob, traffic, until_traffic
 from tests.support.site import scripted_site, site
@@ -42,6 +42,18 @@ async def test_concurrent_pulls_succeed_in_a_cache_that_is_too_small(tmp_path: P
         for digest in (small, large, small):
             await pull_blob(node, digest)
         assert len(origin.gets(small)) == 1
+
+
+async def test_a_limit_of_file_size_cuts_no_response(tmp_path: Path) -> None:
+    """Runtimes fall back to the registry after an error, but not after a 200."""
+    async with scripted_site(tmp_path) as here:
+        limited = await here.node("a", program=["prlimit", f"--fsize={4 * MIB}", *EAGLE_NODE])
+        other = await here.node("b", "--role=proxy,peer", *limited.pins)
+        await pull_blob(limited, here.registry.add_random(4 * MIB))
+        large = here.registry.add_random(12 * MIB)
+        assert (await http.request("GET", blob_url(limited, large))).status == 502
+        await pull_blob(other, large)
+        await limited.until_status(lambda status: "ulimit -f" in str(status["problems"]))
 
 
 async def test_evicted_and_oversized_blobs_come_from_other_nodes(tmp_path: Path) -> None:
