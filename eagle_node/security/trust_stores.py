@@ -7,13 +7,17 @@ because a registry's directory there would override the mirrors in ``_default``.
 
 from __future__ import annotations
 
-import json
 import shutil
 import subprocess
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
 
+import msgspec
+from msgspec import Struct
+
+from eagle_node.common import json
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import exists, is_directory, write_atomically
 from eagle_node.security import local_ca
@@ -21,7 +25,8 @@ from eagle_node.security import local_ca
 NAME = "eagle-node-local-ca.crt"
 """The name of the CA's file in each store."""
 RECORD = "local-ca.installed.json"
-"""Within the data directory: which directories were made for these files."""
+"""Within the data directory: which directories were made for these files, and whether the system's
+bundle still has to follow a change."""
 _DOCKER = "etc/docker"
 _REGISTRY_DIRECTORIES = (_DOCKER, "etc/containers")
 """Configuration directories with per-registry certificates in ``certs.d``."""
@@ -33,6 +38,11 @@ _SYSTEM_STORES = {
 """Each distribution's directory for added CAs, and the command that reads it."""
 _LINKS = "etc/ssl/certs"
 """Where update-ca-certificates makes links to each CA."""
+
+
+class _Record(Struct):
+    directories: list[str]
+    is_bundle_outdated: bool = False
 
 
 class TrustStores:
@@ -73,26 +83,33 @@ class TrustStores:
     def write(self, pem: bytes, paths: Sequence[Path]) -> None:
         """Make ``paths`` the only files with the CA, and ``pem`` their content.
 
-        Raises `StartError` if a store cannot be changed, `UsageError` for an unreadable record.
+        It also completes a call that was interrupted. Raises `StartError` if a store cannot be
+        changed, `UsageError` for an unreadable record.
         """
-        directories = self._recorded_directories()
+        record = self._read_record()
         obsolete = [path for path in self.installed() if path not in paths]
         try:
             outdated = [path for path in paths if not exists(path) or path.read_bytes() != pem]
+            if any(map(self._is_in_system_store, [*outdated, *obsolete])):
+                record.is_bundle_outdated = True
+                with suppress(OSError):  # a removal must also work without the data directory
+                    self._write_record(record)
             for path in outdated:
-                directories += _make_directories(path.parent)
-                self._write_record(directories)
+                record.directories += map(str, _make_directories(path.parent))
+                self._write_record(record)
                 write_atomically(path, pem)
             for path in obsolete:
                 path.unlink()
-            for directory in sorted(directories, reverse=True):  # children first
+            for directory in sorted(map(Path, record.directories), reverse=True):  # children first
                 if is_directory(directory) and not any(directory.iterdir()):
                     directory.rmdir()
-            if not paths:
-                self._record.unlink(missing_ok=True)
-            if any(self._is_in_system_store(path) for path in [*outdated, *obsolete]):
+            if record.is_bundle_outdated:
                 self._remove_links()
                 self._update(self._system_store())
+                if paths:
+                    self._write_record(_Record(record.directories))
+            if not paths:
+                self._record.unlink(missing_ok=True)
         except OSError as error:
             raise _write_error(error) from error
 
@@ -137,20 +154,24 @@ class TrustStores:
             printed = (done.stderr or done.stdout).strip()[-500:]
             raise StartError(f"{' '.join(command)} failed ({done.returncode}): {printed}")
 
-    def _recorded_directories(self) -> list[Path]:
+    def _read_record(self) -> _Record:
         """The node's user can write the record, so only the runtimes' directories count."""
         try:
-            listed = [Path(each) for each in json.loads(self._record.read_text())["directories"]]
+            record = json.decode(self._record.read_bytes(), _Record)
         except FileNotFoundError:
-            return []
-        except (OSError, ValueError, KeyError, TypeError) as error:
+            return _Record([])
+        except (OSError, ValueError) as error:
             raise UsageError(f"cannot read {self._record}: {error}") from error
         homes = [(self._root / home).resolve() for home in _REGISTRY_DIRECTORIES]
-        return [each for each in listed if any(map(each.resolve().is_relative_to, homes))]
+        record.directories = [
+            each
+            for each in dict.fromkeys(record.directories)
+            if any(map(Path(each).resolve().is_relative_to, homes))
+        ]
+        return record
 
-    def _write_record(self, directories: Iterable[Path]) -> None:
-        record = {"directories": list(dict.fromkeys(str(each) for each in directories))}
-        write_atomically(self._record, json.dumps(record, indent=1).encode())
+    def _write_record(self, record: _Record) -> None:
+        write_atomically(self._record, msgspec.json.format(msgspec.json.encode(record)))
 
 
 def end_trust(data_dir: Path) -> Sequence[Path]:

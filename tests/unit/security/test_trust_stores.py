@@ -110,3 +110,24 @@ def test_the_record_cannot_make_root_remove_other_directories(
     write(tmp_path / RECORD, json.dumps({"directories": listed}))
     stores.remove()
     assert other.is_dir()
+
+
+@pytest.mark.parametrize("is_removal", [False, True])
+def test_a_change_that_was_interrupted_before_its_update_is_completed(
+    stores: TrustStores, root: Path, is_removal: bool
+) -> None:
+    """Until the update, the bundle and its links have the former CA."""
+    stores.install(b"the former CA", [])
+    link = root / "etc/ssl/certs" / Path(NAME).with_suffix(".pem")
+    link.parent.mkdir(parents=True)
+    link.symlink_to(root / SYSTEM)
+    paths = [] if is_removal else [root / SYSTEM]
+
+    class Interrupted(TrustStores):
+        def _remove_links(self) -> None:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Interrupted(root.parent / RECORD, root=root).write(PEM, paths)
+    stores.write(PEM, paths)
+    assert not link.is_symlink()
