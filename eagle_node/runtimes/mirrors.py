@@ -334,11 +334,18 @@ def next_backup(old: Backup, plan: InstallPlan, url: str) -> Backup:
 
 
 def _write_backup(files: HostFiles, backup: Backup, directories: Sequence[str]) -> None:
-    """Write the backup, or delete it if it is empty. Also removes our empty directories."""
-    copies = {backup_path(path): each.before for path, each in backup.items()}
-    for path in [*copies, *(set(files.glob(f"{BACKUP_DIRECTORY}/*.before")) - copies.keys())]:
-        _replace_file(files, path, copies.get(path), mode=0o600)  # some hold credentials
+    """Write the backup, or delete it if it is empty. Also removes our empty directories.
+
+    Each copy that the record names exists at all times, because a kill may come at any step.
+    """
+    copies = {
+        backup_path(path): each.before for path, each in backup.items() if each.before is not None
+    }
+    for path, content in copies.items():
+        _replace_file(files, path, content, mode=0o600)  # some hold credentials
     _replace_file(files, RECORD, render_backup(backup, directories) if backup else None)
+    for path in set(files.glob(f"{BACKUP_DIRECTORY}/*.before")) - copies.keys():
+        _replace_file(files, path, None)
     for directory in reversed(directories):
         with suppress(OSError):  # it is not empty: somebody uses it
             files.resolve(directory).rmdir()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +32,7 @@ from eagle_node.runtimes.system_files import (
 from eagle_node.runtimes.toml_blocks import quoted
 from tests.support.clients.route import short_directory
 from tests.unit.runtimes.files import (
+    ALL,
     MemoryFiles,
     as_nobody,
     installed,
@@ -317,3 +320,30 @@ def test_a_second_install_adds_no_registry_that_the_first_has_only_copied(
     once = containerd.mirrored(HostFiles(tmp_path), DEFAULT_PROXY, Runtime.CONTAINERD)
     installed(tmp_path, *registries)
     assert containerd.mirrored(HostFiles(tmp_path), DEFAULT_PROXY, Runtime.CONTAINERD) == once
+
+
+class _KilledFiles(HostFiles):
+    """Ends its command, without a rollback, after so many accesses."""
+
+    def __init__(self, root: Path, accesses: int) -> None:
+        super().__init__(root)
+        self._left = accesses
+
+    def resolve(self, path: str) -> Path:
+        self._left -= 1
+        if self._left < 0:
+            raise KeyboardInterrupt
+        return super().resolve(path)
+
+
+def test_an_uninstall_that_is_killed_at_any_step_is_completed(tmp_path: Path) -> None:
+    for accesses in itertools.count():
+        root = tmp_path / str(accesses)
+        config = write(root, "/etc/docker/daemon.json", '{"debug": true}')
+        installed(root)
+        plan = uninstall(HostFiles(root), ALL, read_backup(HostFiles(root))[0])
+        with suppress(KeyboardInterrupt):
+            apply(_KilledFiles(root, accesses), plan, url="")
+            break
+        uninstalled(root)
+        assert config.read_text() == '{"debug": true}'
