@@ -56,6 +56,8 @@ _AUTHORIZATION = re.compile(
     r"\b(basic|bearer)(\s{1,9})(?!auth|credential|token|realm|challenge)[\w+/=.~-]{6,}+",
     re.IGNORECASE,
 )
+_JOIN_TOKEN = re.compile(r"\b(eagle1-)[\w-]{64,}+")
+"""No host name is as long (RFC 1035 section 2.3.4)."""
 _known: dict[str, None] = {}
 
 
@@ -88,6 +90,8 @@ def without_secrets(text: str) -> str:
         text = _PARAMETER.sub(rf"\1{MASK}", text)
     if "asic" in text or "earer" in text or "BASIC" in text or "BEARER" in text:
         text = _AUTHORIZATION.sub(rf"\1\2{MASK}", text)
+    if "eagle1-" in text:
+        text = _JOIN_TOKEN.sub(rf"\1{MASK}", text)
     for secret in _known:
         text = text.replace(secret, MASK)
     return text

@@ -19,6 +19,8 @@ from eagle_node.common.text import (
     register_secret,
     without_secrets,
 )
+from eagle_node.security.cluster_key import new_key
+from eagle_node.security.join import JoinToken
 
 SECRET = "marked-s3cret"
 
@@ -80,6 +82,11 @@ def test_secrets_are_masked(text: str) -> None:
 )
 def test_text_without_secrets_is_unchanged(text: str) -> None:
     assert without_secrets(text) == text
+
+
+def test_a_join_token_is_masked_but_no_host_name() -> None:
+    token = JoinToken.issue(new_key(), 0).text
+    assert without_secrets(f"{token!r} at eagle1-worker-7") == "'eagle1-***' at eagle1-worker-7"
 
 
 def test_a_registered_secret_is_masked_everywhere() -> None:
