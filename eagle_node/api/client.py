@@ -39,6 +39,8 @@ _MAX_EVENT_BYTES = 4 << 20
 _BACKOFF_S = (0.2, 0.5, 1.0, 2.0, 5.0)
 """Reconnect delays; the last one repeats."""
 _DONE = {"pin": "pinned", "unpin": "unpinned", "evict": "evicted"}
+_TRACKER_FACTOR = 6
+"""A request gets so many timeouts if the node must ask trackers, which may be frozen."""
 _MAX_PARALLEL_NODES = 16
 _MAX_LISTED = 3
 """Reasons that an error message lists, and nodes per reason."""
@@ -144,7 +146,7 @@ class ApiClient:
 
     async def cluster(self) -> schema.ClusterSummary:
         """The summaries of the cluster's nodes."""
-        return await self._request("/v1/cluster", schema.ClusterSummary)
+        return await self._request("/v1/cluster", schema.ClusterSummary, asks_tracker=True)
 
     async def transfers(self) -> schema.Transfers:
         """The node's active transfers, with their rates and peers."""
@@ -152,11 +154,11 @@ class ApiClient:
 
     async def rollouts(self) -> Rollouts:
         """The cluster's running and recent roll-outs, without their hosts."""
-        return await self._request("/v1/rollouts", Rollouts)
+        return await self._request("/v1/rollouts", Rollouts, asks_tracker=True)
 
     async def rollout(self, name: str) -> Rollout:
         """The roll-out with this id and its hosts; `ApiRefused` with 404 if it is unknown."""
-        return await self._request(f"/v1/rollouts/{name}", Rollout)
+        return await self._request(f"/v1/rollouts/{name}", Rollout, asks_tracker=True)
 
     async def pulls(self) -> PullExplanations:
         """Where the time of the node's recent pulls went."""
@@ -335,18 +337,20 @@ class ApiClient:
         *,
         also: int = 200,
         waits: bool = False,
+        asks_tracker: bool = False,
         **options: Any,
     ) -> D:
         """The document in a response with the status 200 or ``also``."""
+        timeout_s = self._timeout_s * (_TRACKER_FACTOR if asks_tracker else 1)
         try:
             async with (
-                asyncio.timeout(None if waits else self._timeout_s),
+                asyncio.timeout(None if waits else timeout_s),
                 self._session.request(method, self.url + path, **options) as response,
             ):
                 status = response.status
                 body = await response.read()
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise self._no_answer(error) from error
+            raise self._no_answer(error, timeout_s) from error
         try:
             if status not in (200, also):
                 raise self._refusal(path, status, body)
@@ -354,10 +358,10 @@ class ApiClient:
         except ValueError as error:
             raise Unavailable(f"{self.url}{path} is not a node's API: {error}") from error
 
-    def _no_answer(self, error: Exception) -> NoAnswer:
-        where = f"{self._own_url} ({self._socket})" if self._socket else self._own_url
+    def _no_answer(self, error: Exception, timeout_s: float) -> NoAnswer:
         if self._is_forwarded and isinstance(error, TimeoutError):
-            return NoAnswer(f"no answer within {self._timeout_s:g} s, asked through {where}")
+            return NoAnswer(f"no answer within {timeout_s:g} s, asked through {self._own_url}")
+        where = f"{self.url} ({self._socket})" if self._socket else self.url
         return NoAnswer(f"no node answers at {where}: {error_text(error)}")
 
     def _refusal(self, path: str, status: int, body: bytes) -> ApiRefused:

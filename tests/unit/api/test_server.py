@@ -85,6 +85,19 @@ async def test_a_question_to_all_nodes_names_a_suspect_one(state: str, is_named:
     assert (silent.name in missing) is is_named
 
 
+async def test_a_node_gets_more_time_while_it_asks_a_frozen_tracker() -> None:
+    class Server(FakeNode):
+        async def cluster(self) -> ClusterSummary:
+            await asyncio.sleep(1.2)
+            return await super().cluster()
+
+    async with (
+        Server(members=1, transfers=0, at=0) as server,
+        ApiClient(server.url, timeout_s=1) as client,
+    ):
+        assert (await client.cluster()).nodes
+
+
 def test_a_client_for_another_node_reaches_a_third_one_through_the_first() -> None:
     assert ApiClient("http://a").of_node("b").of_node("c").url == "http://a/v1/nodes/c"
 
