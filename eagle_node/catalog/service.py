@@ -180,6 +180,10 @@ class ImportService(Struct, frozen=True, kw_only=True):
 
     async def _replicated(self, imported: Imported) -> schema.ImportStatus:
         progress = await self.replicas.replicate(imported)
+        current = self.catalog.imported.get(imported.name)
+        if current is None or current.content.digest != imported.content.digest:
+            text = f"{imported.name} was removed or replaced by another command meanwhile"
+            raise ApiError(f"{text}; eagle-node images --imported shows what it is now", status=409)
         if progress.failures and len(progress.held) < imported.replicas:
             has = f"{len(progress.held)} of {imported.replicas} replicas"
             reasons = "; ".join(progress.failures[:_MAX_LISTED])
