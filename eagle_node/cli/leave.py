@@ -16,6 +16,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from eagle_node.api.schema import MemberStatus, Status
 from eagle_node.app.identity import forget_membership, stored_node_id
 from eagle_node.cli import service
 from eagle_node.cli.join import KEY_FILE
@@ -25,9 +26,10 @@ from eagle_node.cli.output import Exit
 from eagle_node.cli.rotate import record_removal
 from eagle_node.cli.settings import INIT_FILE, SET_FILE, ConfigFiles, write_error
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
-from eagle_node.common.files import exists, is_directory
+from eagle_node.common.files import exists, is_directory, partial_file
 from eagle_node.config.config import Config
 from eagle_node.config.load import SERVICE_FILE, deciding_layers
+from eagle_node.config.shared import read_settings
 from eagle_node.security.trust_stores import RECORD, TrustStores, end_trust
 
 _STOP_S = 60.0
@@ -117,8 +119,9 @@ def _require_other_replicas(config: Config) -> None:
     if names := asyncio.run(_held_only_here(config)):
         more = f" and of {len(names) - 1} more" if len(names) > 1 else ""
         raise EagleError(
-            f"this host has the only replica of {names[0]}{more}, so nothing was changed; make "
-            "another (eagle-node import NAME --replicas 2), or stop the node first to give it up"
+            f"this host has the only live replica of {names[0]}{more}, so nothing was changed; "
+            "make another (eagle-node import NAME --replicas 2), or stop the node first to give it "
+            "up"
         )
 
 
@@ -127,10 +130,16 @@ async def _held_only_here(config: Config) -> list[str]:
     with suppress(EagleError):
         async with own_client(config) as api:
             status = await api.status()
-            if status.cluster.count_alive() > 1:
+            if _staying_members(config, status):
                 imports = (await api.imports()).imports
                 return [each.image for each in imports if each.holders == (status.node.name,)]
     return []
+
+
+def _staying_members(config: Config, status: Status) -> list[MemberStatus]:
+    """The other members, also those that are stopped or cut off: they may return."""
+    gone = {status.node.id, *read_settings(config.data_dir).removed}
+    return [each for each in status.cluster.members if each.id not in gone]
 
 
 def _release_runtimes(files: ConfigFiles, config: Config, *, assume_yes: bool) -> bool:
@@ -156,6 +165,7 @@ def _end_membership(files: ConfigFiles, config: Config) -> None:
         forget_membership(config.data_dir)
         if key is not None and key.absolute() == files.path.absolute().parent / KEY_FILE:
             _delete(key)
+            partial_file(key).unlink(missing_ok=True)
             with suppress(OSError):
                 key.parent.rmdir()
         elif key is not None and exists(key):
@@ -172,9 +182,11 @@ async def _say_goodbye(config: Config, node_id: str) -> None:
         return
     try:
         async with own_client(config) as api:
-            members = (await api.members()).members
-        if sum(each.state == "alive" for each in members) > 1:
+            others = _staying_members(config, await api.status())
+        if any(each.state == "alive" for each in others):
             await record_removal(config, [node_id])
+        elif others:
+            print(f"note: no other node answers, so the cluster is not told; {remedy}")
     except EagleError as error:
         print(f"note: the cluster is not told: {error}; {remedy}")
 

@@ -46,6 +46,11 @@ def _file_type(path: Path) -> int | None:
         raise
 
 
+def partial_file(path: Path) -> Path:
+    """Where `write_atomically` puts the new content first. A killed process leaves that file."""
+    return path.with_name(f".{path.name}.part")
+
+
 def write_atomically(
     path: Path,
     content: bytes,
@@ -61,7 +66,7 @@ def write_atomically(
     it its owner, mode and extended attributes (SELinux labels). With ``is_durable`` it is synced
     before the rename. Several writers of one file need `locked_directory`.
     """
-    part = path.with_name(f".{path.name}.part")
+    part = partial_file(path)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
         part.unlink(missing_ok=True)  # a killed writer's, which may belong to another user
