@@ -197,6 +197,22 @@ def write_settings(data_dir: Path, settings: SharedSettings) -> None:
             )
 
 
+def reset_version(data_dir: Path) -> None:
+    """Give a node's copy the lowest version, so that it replaces no settings of its cluster.
+
+    That is for a copy from the time of another key, which may be another cluster's. It still counts
+    if the cluster has no settings, as when all hosts get a new key at once. On a full disk it
+    is deleted instead.
+    """
+    settings = read_settings(data_dir)
+    if settings.version > 1:
+        try:
+            write_settings(data_dir, replace(settings, version=1))
+        except OSError:
+            with suppress(OSError):
+                (data_dir / FILE_NAME).unlink()
+
+
 def settings_files(data_dir: Path) -> list[Path]:
     """The files that `write_settings` has left."""
     return [*data_dir.glob(FILE_NAME), *data_dir.glob(f"{_CERTIFICATE_PREFIX}*.pem")]

@@ -55,6 +55,11 @@ class KeyRemoval:
         """
         self._subscribers.append(forget)
 
+    async def has_only_new_keys(self) -> bool:
+        """Before `start`: whether the node has keys, but none of those with which it last ran."""
+        recorded = await asyncio.to_thread(_read_ids, self._path)
+        return bool(recorded and self._accepted) and recorded.isdisjoint(self._accepted)
+
     async def start(self) -> None:
         """Follow the changes since the node last ran. The node must not serve before this."""
         self._recorded = await asyncio.to_thread(_read_ids, self._path)
