@@ -303,6 +303,7 @@ async def serve_nodes(
         return
     keys = KeyService(config, parts.key_file, identity, parts.own, parts.tracker, parts.catalog)
     keys.add_to(app)
+    parts.problem_checks.append(keys.problems)
     if imports is not None:
         imports.exchange.add_to(app)
         imports.replicas.add_to(app)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Iterator
 
 import msgspec
 from aiohttp import web
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from eagle_node.app.identity import advertised_host
 from eagle_node.catalog.catalog import Catalog
 from eagle_node.common import json
-from eagle_node.common.errors import Unavailable, UsageError
+from eagle_node.common.errors import Finding, Unavailable, UsageError
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import rendezvous
@@ -31,6 +32,7 @@ from eagle_node.security.rotation import (
     RotationInProgress,
     Step,
     StepRequest,
+    check_single,
 )
 from eagle_node.tracker.client import TrackerClient
 
@@ -63,6 +65,11 @@ class KeyService:
         """Add the routes to ``app``, which must require the cluster key."""
         app.router.add_get(NODES_PATH, self._list_holders)
         app.router.add_post(STEP_PATH + "/{node}", self._take_step)
+
+    def problems(self) -> Iterator[Finding]:
+        """A warning while further keys count. A host that was to be removed may have one."""
+        if not self._rotation.is_running(monotonic()) and (found := check_single(self._file.keys)):
+            yield found
 
     async def answer_join(self, connection: socket.socket) -> None:
         """Serve a host that wants to join."""

@@ -29,6 +29,7 @@ from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.runtimes.external_files import StoreUnreadable
 from eagle_node.runtimes.model_caches import configured_stores
 from eagle_node.security.cluster_key import SERVICE_USER, load_key_file
+from eagle_node.security.rotation import check_single
 from eagle_node.security.trust import GET_A_KEY, Trust
 
 SET_CLOCK = "timedatectl set-ntp true (or run chrony, ntpd)"
@@ -351,12 +352,7 @@ def _check_cluster_key(path: Path) -> Iterator[Finding]:
             "cluster key", f"the service cannot read {path}", f"chown {SERVICE_USER} {path}"
         )
         return
-    text = f"{path}: key {keys.key_id()} is in use"
-    if keys.others:
-        remedy = "finish the change of keys: eagle-node keys rotate, or keys remove on each host"
-        yield warning("cluster key", f"{text}, {len(keys.others)} more accepted", remedy)
-    else:
-        yield ok("cluster key", text)
+    yield check_single(keys) or ok("cluster key", f"{path}: key {keys.key_id()} is in use")
     if path.stat().st_mode & stat.S_IWGRP:
         yield warning("cluster key", f"{path} is writable by its group", f"chmod g-w {path}")
 

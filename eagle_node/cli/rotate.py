@@ -145,7 +145,8 @@ def rotate(arguments: argparse.Namespace) -> Exit:
         is_forced=arguments.force,
         progress=sys.stderr if arguments.json else sys.stdout,
     )
-    if asyncio.run(until_signal(rotation.run(), on_sigterm=Exit.INTERRUPTED)) is Exit.INTERRUPTED:
+    steps = until_signal(rotation.run(), on_sigterm=Exit.INTERRUPTED, on_sighup=Exit.INTERRUPTED)
+    if asyncio.run(steps) is Exit.INTERRUPTED:
         print(f"Interrupted: the nodes may still accept the former key. {_WAIT}", file=sys.stderr)
         return Exit.INTERRUPTED
     rotation.report(as_json=arguments.json)

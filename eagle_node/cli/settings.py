@@ -468,8 +468,8 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
         old = await until_shared(loaded) if is_member else read_settings(data_dir)
         if old is None:
             raise Unavailable(
-                "the cluster has not confirmed the change yet, and the node keeps trying; "
-                "eagle-node status says why"
+                "the cluster has not confirmed the change; eagle-node status says why. The node "
+                "keeps trying, but a change on another host replaces this one: run this again later"
             )
         if old.revision == new.revision:
             break

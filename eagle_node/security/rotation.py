@@ -20,7 +20,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from eagle_node.common.errors import UsageError
+from eagle_node.common.errors import Finding, UsageError, warning
 from eagle_node.common.net import Address
 from eagle_node.security.cluster_key import KEY_BYTES, KeyRing
 
@@ -61,6 +61,18 @@ class KeyHolder(Struct, frozen=True, kw_only=True):
 
 class RotationInProgress(UsageError):
     """Another rotation is running."""
+
+
+def check_single(keys: KeyRing) -> Finding | None:
+    """A warning if a change of keys has not ended: further keys are accepted."""
+    if not keys.others:
+        return None
+    text = f"key {keys.key_id()} is in use, {len(keys.others)} more accepted"
+    remedy = (
+        "finish the change of keys: run eagle-node remove or keys rotate again, or keys remove on "
+        "each host"
+    )
+    return warning("cluster key", text, remedy)
 
 
 class Rotation:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import stat
 import time
@@ -23,6 +24,7 @@ from eagle_node.cli.rotate import record_removal
 from eagle_node.cli.settings import SET_FILE, ConfigFiles
 from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import Unavailable
+from eagle_node.common.files import partial_file
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
 from eagle_node.common.tasks import background
@@ -362,6 +364,32 @@ async def test_a_host_brings_no_settings_or_imports_from_its_former_cluster(host
     assert [await holders(node) for node in (first, moving)] == [{}, {}]
 
 
+async def test_a_backup_from_another_cluster_replaces_no_settings(hosts: Hosts) -> None:
+    (first, restored), (foreign,) = await asyncio.gather(
+        hosts.cluster("a", "b"), hosts.cluster("c")
+    )
+    for name, size in (("a", "1GB"), ("c", "2GB"), ("c", "3GB")):
+        await hosts.run(name, "config", "set", "--cluster", "cache-size", size)
+    await asyncio.gather(restored.terminate(), foreign.terminate())
+    for name in (FILE_NAME, "key-ids.txt"):
+        shutil.copy(foreign.directory / "data" / name, restored.directory / "data")
+    await restored.start()
+    copies = [node.directory / "data" for node in (first, restored)]
+    await until(lambda: read_settings(copies[0]) == read_settings(copies[1]))
+    assert read_settings(copies[0]).options == {"cache-size": "1GB"}
+
+
+async def test_the_settings_outlast_a_new_key_on_all_hosts(hosts: Hosts) -> None:
+    (node,) = await hosts.cluster("a")
+    for size in ("2GB", "3GB"):
+        await hosts.run("a", "config", "set", "--cluster", "cache-size", size)
+    await node.terminate()
+    replace_key_file(hosts.key_file("a"), new_key())
+    await node.start()
+    await hosts.run("a", "config", "set", "--cluster", "tag-ttl", "7")
+    assert read_settings(node.directory / "data").options["cache-size"] == "3GB"
+
+
 async def test_a_node_that_is_restarted_late_brings_no_former_member(hosts: Hosts) -> None:
     """The new cluster dials it meanwhile, as after an answer by mDNS."""
     moving, staying = await hosts.cluster("b", "c")
@@ -580,12 +608,38 @@ async def test_only_the_last_host_leaves_with_the_only_replica(hosts: Hosts) -> 
     found = await until_value(lambda: holders(nodes["a"]), lambda found: len(found[name]) == 1)
     (holder,) = found[name]
     for action in ("leave", "uninstall"):
-        assert f"the only replica of {name}" in await hosts.refused(holder, action)
+        assert f"the only live replica of {name}" in await hosts.refused(holder, action)
     await imported(nodes.pop(holder), name, "--replicas=2")
     await hosts.run(holder, "uninstall")
     (last,) = nodes
     assert await holders(nodes[last]) == {name: [last]}
     await hosts.run(last, "leave")
+
+
+async def test_a_host_whose_members_do_not_answer_is_not_the_last_one(hosts: Hosts) -> None:
+    node, other = await hosts.cluster("a", "b")
+    await other.terminate()
+    await node.until_status(lambda status: ("b", "alive") not in states(status))
+    name = "hf://acme/rare"
+    await import_model(node, name, "--replicas=1")
+    assert "the only live replica" in await hosts.refused("a", "uninstall")
+    await command(node, "images", "--remove", name)
+    left_by_a_kill = write(partial_file(hosts.key_file("a")), "a key")
+    assert "the cluster is not told" in await hosts.run("a", "uninstall")
+    assert not left_by_a_kill.exists()
+
+
+async def test_an_import_that_another_one_replaces_says_so(hosts: Hosts, tmp_path: Path) -> None:
+    node, _ = await hosts.cluster("a", "b", flags=("--download-limit=1MB",))
+    name = "hf://acme/model"
+    large = write(tmp_path / "large" / "weights", "w" * 8 * MIB)
+    async with background(
+        imported(node, large.parent, name, "--replicas=2"), name="large"
+    ) as first:
+        await until_value(lambda: holders(node), lambda found: name in found)
+        await import_model(node, name)
+        with pytest.raises(CommandFailed, match="replaced by another command"):
+            await first
 
 
 async def test_the_former_id_of_a_reinstalled_host_holds_up_no_removal(hosts: Hosts) -> None:
@@ -711,7 +765,7 @@ async def test_the_same_config_set_applies_a_value_that_the_node_has_refused(hos
     await node.until_status(lambda status: not status["problems"])
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 async def test_an_interrupted_rotation_says_what_to_do(
     hosts: Hosts, tmp_path: Path, number: signal.Signals
 ) -> None:
@@ -727,6 +781,9 @@ async def test_an_interrupted_rotation_says_what_to_do(
         assert f"a (127.0.0.1, id {own_id[:8]}) gets the new key" in command.log()
     assert "Run this again in a minute" in await hosts.refused("a", "keys", "rotate")
     assert "is being rotated" in await hosts.refused("b", "join", *invitation)
+    assert "more accepted" not in str((await node.status())["problems"])
+    await node.restart()  # ends that minute
+    assert "1 more accepted" in str((await node.status())["problems"])
 
 
 async def test_a_rotation_does_not_restore_a_key_that_was_just_removed(hosts: Hosts) -> None:
