@@ -501,6 +501,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             strict=options.strict,
             imports=self.imports,
         )
+        if not resolved.blobs:
+            raise NotRunnable(f"{job.image} has no blobs, so there is nothing to preheat")
         if options.is_notification:
             read = partial(self.worker.read_config, image.repository, options.credentials)
             await require_runnable(resolved.top, job.platform, read, image=job.image)

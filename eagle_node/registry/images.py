@@ -346,7 +346,7 @@ def no_such_platform(image: str, wanted: str, known: Iterable[str]) -> NotRunnab
     """An error that lists the available platforms."""
     names = ", ".join(sorted({*known} - {"", ATTESTATION_PLATFORM}))
     if not names:
-        remedy = "ask for platform all"
+        remedy = "preheat, get and import take it with --platform all"
         return NotRunnable(f"{image} names no platform, so it is not a runnable image; {remedy}")
     return NotRunnable(f"{image} is not made for {wanted}, but for {names}")
 

@@ -228,6 +228,13 @@ async def test_invalid_images_nodes_and_platforms_are_reported(here: Site[Regist
             await run(command(node, *arguments))
 
 
+async def test_a_job_without_blobs_fails_at_once(here: Site[Registry]) -> None:
+    await documents.index(OCI_INDEX).push(here.registry, REPOSITORY, "empty")
+    node = await here.node("a")
+    with pytest.raises(CommandFailed, match="has no blobs"):
+        await run(command(node, f"{NAME}/{REPOSITORY}:empty", "--platform=all"))
+
+
 async def test_a_running_node_forgets_its_oldest_jobs(tmp_path: Path) -> None:
     flag = "--only-configured-registries"
     async with eagle_node(tmp_path, flag) as node, ApiClient(node.api_url) as api:
