@@ -143,6 +143,12 @@ class RegistryViaSeeder(Struct, frozen=True):
         """See `RegistryApi.check_at_origin`."""
         return await self.upstreams.check_blob(blob, credentials)
 
+    async def fetch_at_origin(self, query: ManifestQuery | DocumentQuery) -> Manifest:
+        """See `RegistryApi.fetch_at_origin`."""
+        if isinstance(query, DocumentQuery):
+            return await self.upstreams.document(query)
+        return await self.registry_client.manifest(query)
+
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """A verified manifest. Raises `Denied`, `Unavailable` or `Unverifiable`."""
 

@@ -128,6 +128,12 @@ class RegistryApi(Protocol):
         """Fetch another document. Raises `Denied`, `Unavailable` or `Unverifiable`."""
         raise Unverifiable(f"{query}: only manifests are fetched here")
 
+    async def fetch_at_origin(self, query: ManifestQuery | DocumentQuery) -> Manifest:
+        """As `manifest` or `document`, but no seeder answers from its cache."""
+        if isinstance(query, DocumentQuery):
+            return await self.document(query)
+        return await self.manifest(query)
+
     async def effective_credentials(self, registry: str, credentials: Credentials) -> Credentials:
         """The credentials that the registry will see: a node without a login is anonymous."""
         return ANONYMOUS if credentials == NODE_CREDENTIALS else credentials
@@ -321,7 +327,7 @@ class AuthorizationCache:
     async def _ask(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         try:
             found = await self.source.check_blob(blob, credentials)
-            if self._is_revoked(self.key(blob, credentials), self._clock() - found.age_s):
+            if await self.was_denied_within(blob, credentials, found.age_s):
                 found = await self.source.check_at_origin(blob, credentials)
             self.put_allowed(blob, credentials, found.size, age_s=found.age_s)
         except (Denied, Unavailable) as error:
@@ -429,6 +435,23 @@ class AuthorizationCache:
         if (decision := self._decisions.get(key)) and decision.denial is None:
             del self._decisions[key]
 
+    async def was_denied_within(
+        self, blob: BlobRef, credentials: Credentials, age_s: float
+    ) -> bool:
+        """Whether the client was denied the blob's repository in the last ``age_s``.
+
+        That ends a seeder's answer of this age. The seeder may never have heard of the denial.
+        """
+        identities = [credentials]
+        if (login := self.login_of(blob, credentials)) is not None:
+            identities.append(login)
+        decided_at = self._clock() - age_s
+        if any(self._is_revoked(self.key(blob, each), decided_at) for each in identities):
+            return True
+        if self._store is None:
+            return False
+        return await self._store.was_denied_before_start(blob, identities, age_s)
+
     def _is_revoked(self, key: AuthorizationKey, decided_at: float) -> bool:
         """Whether the repository was denied after a permission of that time."""
         denied_at, _ = self._denied.get(key[_GROUP], self._evicted_denial)
@@ -500,6 +523,7 @@ class AuthorizationStore(AnswerStore):
         """When a revocation was last not written. It may concern any earlier permission."""
         self._saved_failed_at = -math.inf
         """The one that the key file has."""
+        self._last_denial_before_start = -math.inf
         self._password_hashes = BoundedDict[bytes, bytes](1024)
         """Only the database thread uses them."""
         self._wake = asyncio.Event()
@@ -516,6 +540,9 @@ class AuthorizationStore(AnswerStore):
                 await self.forget()
                 self._failed_at = self._clock()
                 self._wake.set()
+        latest = self._rows(tuple[float], "SELECT coalesce(max(decided_at), 0) FROM refusal")
+        for (decided_at,) in await self._optional.attempt(latest, is_read=True) or ():
+            self._last_denial_before_start = decided_at
         self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
         return self
 
@@ -572,6 +599,25 @@ class AuthorizationStore(AnswerStore):
             if decided_at > self._failed_at and -CLOCK_SLACK_S <= age_s < self._limit_s:
                 return BlobPermission(size=size, age_s=max(0.0, age_s), stale=True)
         return None
+
+    async def was_denied_before_start(
+        self, blob: BlobRef, identities: Iterable[Credentials], age_s: float
+    ) -> bool:
+        """Whether a former process has stored a denial of the repository in the last ``age_s``.
+
+        Most ages begin after all of those, and cost no read.
+        """
+        since = self._clock() - age_s
+        if since >= self._last_denial_before_start:
+            return False
+
+        def work(connection: sqlite3.Connection) -> bool:
+            scope = _Scope.of(blob, self._repository_of)
+            query = "SELECT 1 FROM refusal WHERE name = ? AND decided_at > ?"
+            names = (self._row_key(scope, each) for each in identities)
+            return any(connection.execute(query, (name, since)).fetchone() for name in names)
+
+        return bool(await self._optional.attempt(self.read(work), is_read=True))
 
     async def _flush_periodically(self) -> None:
         while True:

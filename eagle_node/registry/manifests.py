@@ -406,9 +406,21 @@ class ManifestCache:
         """The source's answer, and the names under which it is stored."""
         if isinstance(query, DocumentQuery):
             found = await self._source.document(query)
+        else:
+            found = await self._revalidate(query) or await self._source.manifest(query)
+        if found.age_s and await self._was_denied_since(query, found):
+            found = await self._source.fetch_at_origin(query)
+        if isinstance(query, DocumentQuery):
             return replace(found, digest=digest_of(found.body)), await query.references(found)
-        found = await self._revalidate(query) or await self._source.manifest(query)
         return found, [] if query.is_digest else [query.reference]
+
+    async def _was_denied_since(self, query: Query, found: Manifest) -> bool:
+        """Whether the client was denied the repository, or the tag, after a seeder's answer."""
+        digest = found.digest or digest_of(found.body)
+        name = query.permission(digest)
+        if await self.authorizations.was_denied_within(name, query.credentials, found.age_s):
+            return True
+        return found.stale and await self._tag_age_s(query, digest, found.age_s) is None
 
     async def _stale(self, query: Query) -> Manifest | None:
         """The last answer that this client was allowed to read."""
@@ -416,12 +428,15 @@ class ManifestCache:
             name = query.permission(digest)
             permission = await self.authorizations.get_stale(name, query.credentials)
             found = await self._stored(query, digest, permission)
-            if found and (tag_age_s := await self._tag_age_s(query, digest)) is not None:
+            if found is None:
+                continue
+            tag_age_s = await self._tag_age_s(query, digest, self.authorizations.max_stale_s)
+            if tag_age_s is not None:
                 return replace(found, stale=True, age_s=max(found.age_s, tag_age_s))
         return None
 
-    async def _tag_age_s(self, query: Query, digest: Digest) -> float | None:
-        """The time since a tag or branch has led to ``digest``; the longest if that is unknown.
+    async def _tag_age_s(self, query: Query, digest: Digest, max_s: float) -> float | None:
+        """The time since a tag or branch has led to ``digest``, or else ``max_s``; at most that.
 
         None if the client has got a 404 for the tag or branch since then.
         """
@@ -430,7 +445,7 @@ class ManifestCache:
         last = await self.authorizations.get_stale(_confirmation(query, digest), query.credentials)
         if last is not None and isinstance(query, ManifestQuery):
             return last.age_s  # a newer 404 is an anonymous client's, and may hide a private tag
-        age_s = self.authorizations.max_stale_s if last is None else last.age_s
+        age_s = max_s if last is None else min(last.age_s, max_s)
         if _tag_of(query):
             absence = await self.authorizations.get_stale(_absence(query), query.credentials)
             if absence is not None and absence.age_s < age_s:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from itertools import cycle
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,9 +15,10 @@ import pytest_asyncio
 from eagle_node.common.tasks import background, run_to_end
 from tests.support import http
 from tests.support.faults import Fault, Link, link
-from tests.support.node import Node
+from tests.support.node import Node, cluster_key
 from tests.support.origin import NAME, Behaviour, Origin
 from tests.support.pulls import blob_url, manifest_url, pull_blob, refusal
+from tests.support.registry import free_port
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import scripted_site
 from tests.support.waiting import until
@@ -172,3 +174,25 @@ async def test_a_cached_image_is_served_stale_while_the_registry_answers_500(her
     await here.heal()
     log = here.cold.log()[before:]
     assert (log.count("serving cached manifest"), log.count("answers again")) == (1, 1)
+
+
+@pytest.mark.parametrize("status", [403, 404])
+async def test_a_seeder_that_has_missed_a_refusal_does_not_undo_it(
+    tmp_path: Path, status: int
+) -> None:
+    async with scripted_site(tmp_path, *SHORT, *cluster_key(tmp_path / "key")) as site:
+        seeder = await site.node("seeder", f"--peer-port={free_port()}")
+        node = await site.node("node", *seeder.pins)
+        image = ScriptedImage(site.registry, "latest")
+        await image.pull(node)
+        await seeder.terminate()
+        site.registry.always(image.tag, Behaviour(status=status))
+        await refusal(manifest_url(node, image.tag), status=status)
+        for name in image.names:
+            site.registry.always(name, Behaviour(status=500))
+        await seeder.start()
+        await node.restart()
+        await image.pull(seeder)
+        await refusal(manifest_url(node, image.tag), status=502)
+        if status == 403:
+            await refusal(blob_url(node, image.blobs[0]), status=502)

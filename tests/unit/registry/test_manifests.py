@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -11,16 +12,23 @@ from msgspec.structs import replace
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.sqlite import Database
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
+from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore, ManifestQuery
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.manifests import (
     ManifestCache,
     ManifestStore,
+    Query,
     TagResponse,
     manifest_bytes,
 )
 from eagle_node.registry.names import BlobRef, Repository, Tag
-from eagle_node.registry.responses import DOCKER_LIST, OCI_INDEX, OCI_MANIFEST, Manifest
+from eagle_node.registry.responses import (
+    DOCKER_LIST,
+    OCI_INDEX,
+    OCI_MANIFEST,
+    BlobPermission,
+    Manifest,
+)
 from tests.support import MIB
 from tests.unit.registry.source import ALICE, BOB, CONFIG, DOWN, MANIFEST, Source, denied, outcome
 
@@ -339,3 +347,55 @@ async def test_the_tables_of_an_older_schema_are_replaced(tmp_path: Path) -> Non
     async with ManifestStore(path) as store:
         await store.put(MANIFEST, REGISTRY)
         assert await store.get(DIGEST, REGISTRY) is not None
+
+
+class BehindSeeder(Setup):
+    """The registry is down, and a seeder has not heard of this node's denials."""
+
+    def __init__(self, store: ManifestStore, permissions: AuthorizationStore) -> None:
+        super().__init__(store)
+        self.authorizations = AuthorizationCache(self, CONFIG, permissions, clock=self.clock)
+        self.cache = ManifestCache(self.authorizations, store, clock=self.clock)
+
+    def begin_outage(self, age_s: float) -> None:
+        self.error = None
+        self.response = replace(MANIFEST, age_s=age_s, stale=True)
+        self.permission = BlobPermission(age_s=age_s, stale=True)
+
+    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        raise DOWN
+
+    async def fetch_at_origin(self, query: Query) -> Manifest:
+        raise DOWN
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("status", [401, 403, 404])
+async def test_only_a_newer_answer_of_a_seeder_undoes_a_denial(
+    tmp_path: Path, status: int, is_restarted: bool
+) -> None:
+    blob = BlobRef(REPOSITORY, digest_of(b"layer"))
+    async with ManifestStore(None) as store, AsyncExitStack() as process:
+
+        async def start() -> BehindSeeder:
+            await process.aclose()
+            permissions = AuthorizationStore(tmp_path, CONFIG.stale_if_error, lambda: env.now)
+            return BehindSeeder(store, await process.enter_async_context(permissions))
+
+        env = Source()
+        env = node = await start()
+        await node.get(TAG)
+        node.now += 100
+        node.error = denied(status)
+        assert await node.outcomes(TAG) == {status}
+        if is_restarted:
+            env = node = await start()
+        node.now = 1200.0
+        node.begin_outage(age_s=150)
+        assert await node.outcomes(TAG, HEAD) == {"down"}
+        of_repository = "stale" if status == 404 else "down"
+        assert await node.outcomes(BY_DIGEST) == {of_repository}
+        assert await outcome(node.authorizations.check(blob, ALICE)) == of_repository
+        assert await node.outcomes(TAG, by=BOB) == {"stale"}
+        node.begin_outage(age_s=50)
+        assert await node.outcomes(TAG) == {"stale"}
