@@ -119,3 +119,19 @@ tests:
             exp_annotations:
               summary: a evicts blobs all the time
               description: "Raise --cache-size, or free space on its disk: what is evicted is fetched again."
+
+  - name: a short outage raises no alert after its end; one that lasts does
+    interval: 1m
+    input_series:
+      - series: eagle_stale_responses_total{instance="a"}
+        values: 0 0 1 2 3x25 4+1x15
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: EagleStaleAnswers
+      - eval_time: 45m
+        alertname: EagleStaleAnswers
+        exp_alerts:
+          - exp_labels: {severity: info}
+            exp_annotations:
+              summary: A registry is down or limits the rate; pulls use its cached answers
+              description: eagle-node status on any node names it. Answers get too old after --stale-if-error.

@@ -26,6 +26,7 @@ from eagle_node.common.metrics import (
     choose_format,
     failure_cause,
 )
+from eagle_node.common.text import parse_duration
 from tests.support import ROOT
 
 MONITORING = ROOT / "examples" / "monitoring"
@@ -125,6 +126,12 @@ def test_any_failure_is_counted_under_a_label_that_starts_at_zero(error: EagleEr
 @pytest.mark.skipif(not shutil.which("promtool"), reason="it comes with the package prometheus")
 def test_the_alert_rules_pass_their_tests() -> None:
     subprocess.run(["promtool", "test", "rules", MONITORING / "alerts_test.yml"], check=True)
+
+
+def test_a_burst_leaves_the_window_of_a_rate_before_its_alert_fires() -> None:
+    for rule in ALERTS:
+        for window in re.findall(r"rate\([^\[]+\[(\w+)\]", rule["expr"]):
+            assert 2 * parse_duration(window) <= parse_duration(rule["for"]), rule["alert"]
 
 
 def test_every_metric_is_documented() -> None:
