@@ -127,6 +127,12 @@ def keeps_id(shared: NodeId, own: Address, other: Address) -> bool:
     return rank(own) <= rank(other)
 
 
+def _is_own(directory: Path) -> bool:
+    with suppress(OSError):
+        return directory.stat().st_uid == os.geteuid()
+    return False
+
+
 def _marked(identifier: NodeId, host: str) -> NodeId:
     """``identifier`` with a hash of ``host`` and of its other digits as its last eight."""
     digits = identifier[:-8]
@@ -152,6 +158,9 @@ def lock_data_dir(directory: Path) -> Iterator[None]:
         if error.errno == errno.EROFS:
             allow = f"ReadWritePaths={directory} (systemctl edit eagle-node)"
             remedy = f"the service needs {allow}; or {remedy}"
+        elif error.errno == errno.EACCES and _is_own(directory):
+            owning = f"chown -R {os.geteuid()}:{os.getegid()} {directory}"
+            remedy = f"if root has run this node, give its files back ({owning}); or {remedy}"
         raise StartError(f"{why}; {remedy}") from error
     with ExitStack() as stack:
         stack.callback(os.close, descriptor)

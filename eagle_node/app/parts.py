@@ -28,7 +28,7 @@ from eagle_node.catalog.exchange import Members, Node
 from eagle_node.catalog.replicas import ReplicaFinder, tell_cache
 from eagle_node.common import ticks
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import Denied, EagleError, Finding, StartError, UsageError
+from eagle_node.common.errors import Denied, EagleError, Finding, StartError, UsageError, warning
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.local_sockets import listen_unix
 from eagle_node.common.metrics import Metrics
@@ -453,9 +453,16 @@ class Parts:
         except StartError as error:
             cause = error.__cause__
             reason = cause.strerror if isinstance(cause, OSError) else error
-            level = logging.INFO if isinstance(cause, PermissionError) else logging.WARNING
-            text = "cannot listen on %s: %s; runtimes reach this node only at %s"
-            log.log(level, text, address, reason, self.config.proxy_listen)
+            only = f"runtimes reach this node only at {self.config.proxy_listen}"
+            text = f"cannot listen on {address}: {reason}; {only}"
+            if isinstance(cause, PermissionError):
+                log.info("%s", text)
+                return
+            log.warning("%s", text)
+            remedy = (
+                f"stop the program that has port {address.port} (ss -ltnp), and restart the node"
+            )
+            self.problem_checks.append(lambda: [warning("mirror port", text, remedy)])
 
     async def _open_wanted_tracer(self) -> Tracer | None:
         """None without traces. Raises `UsageError` only if the node's own option asks for them.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from eagle_node.config.config import Config
 from eagle_node.config.values import MIRROR_ADDRESS
 from tests.support import http
 from tests.support.netns import network
@@ -12,6 +13,7 @@ from tests.support.origin import NAME, scripted_origin
 from tests.support.process import running
 from tests.support.pulls import REPOSITORY
 from tests.support.registry import free_port
+from tests.support.waiting import until
 
 
 async def test_a_pull_waits_at_the_socket_until_the_node_has_started(tmp_path: Path) -> None:
@@ -38,3 +40,17 @@ async def test_a_socket_unit_passes_the_privileged_port_too(tmp_path: Path) -> N
             await process.until_logged("Listening on", count=2)
             for address in addresses:
                 assert (await http.get(f"http://{address}/v2/", namespace=namespace)).status == 200
+
+
+async def test_status_warns_if_another_program_has_the_privileged_port(tmp_path: Path) -> None:
+    async with network(["a"]) as net:
+        namespace = net["a"].namespace
+        holder = ["systemd-socket-activate", f"--listen={MIRROR_ADDRESS}", "true"]
+        node = [*EAGLE_NODE, "run", f"--data-dir={tmp_path}/data"]
+        async with running(holder, log=tmp_path / "holder.log", namespace=namespace) as other:
+            await other.until_logged("Listening on")
+            async with running(node, log=tmp_path / "log", namespace=namespace):
+                url = f"http://{Config().api_address}"
+                await until(lambda: http.answers(f"{url}/readyz", namespace=namespace))
+                status = (await http.get(f"{url}/v1/status", namespace=namespace)).json()
+                assert "mirror port" in [each["subject"] for each in status["problems"]]

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from stat import S_IMODE
 from subprocess import PIPE, Popen
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -20,6 +21,7 @@ from eagle_node.app.identity import (
 from eagle_node.common.errors import StartError
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
+from tests.unit.runtimes.files import as_nobody
 
 HOLDER = """
 import pathlib, sys
@@ -73,6 +75,17 @@ def test_a_process_holds_the_lock_until_it_is_killed(tmp_path: Path) -> None:
         holder.kill()
     with lock_data_dir(tmp_path):
         assert (tmp_path / "lock").read_text() == str(os.getpid())
+
+
+def test_files_that_root_has_left_name_the_way_out() -> None:
+    with TemporaryDirectory() as name:
+        with lock_data_dir(directory := Path(name)):
+            pass
+        with as_nobody(), pytest.raises(StartError, match="denied; choose"):
+            lock_data_dir(directory).__enter__()
+        os.chown(directory, 65534, -1)
+        with as_nobody(), pytest.raises(StartError, match=f"chown -R 65534:0 {name}"):
+            lock_data_dir(directory).__enter__()
 
 
 def test_the_lock_is_free_again_after_a_failure(tmp_path: Path) -> None:
