@@ -125,6 +125,7 @@ class SettingsSync:
         await self._stop_if_replaced()
         self._file_version = version
         self.own = await asyncio.to_thread(read_settings, self._data_dir)
+        self._cluster.note_removed(self.own.removed)
         self._publish_at = 0.0
         self._has_changed = True
 

@@ -248,6 +248,7 @@ class Cluster:
         self._metrics = metrics
         self._listener = listener
         self._saved = SavedMembers(config.data_dir / "members.json", config.join)
+        self._removed: Set[str] = frozenset()
         self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
         self._leases: LeaseStore | None = None
@@ -487,6 +488,12 @@ class Cluster:
             raise Unavailable("this node is still looking for its cluster; ask again")
         return await self._leases.set_setting(key, value, expected=expected)
 
+    def note_removed(self, node_ids: Iterable[str]) -> None:
+        """These nodes will not return, so no start looks for them."""
+        self._removed = frozenset(node_ids)
+        if not self._removed.isdisjoint(self.departed()):
+            self._save_members()
+
     def note_link_rate(self, rate: int) -> None:
         """Gossip this node's link rate in bytes/s. Slow nodes get no roles."""
         if abs(rate - self._link_rate) > _MIN_RATE_CHANGE * self._link_rate:
@@ -611,7 +618,7 @@ class Cluster:
     def _save_members(self) -> None:
         before = self._saved.addresses
         known = [*self.members().values(), *self.departed().values()]
-        self._saved.update(self._membership.own, known)
+        self._saved.update(self._membership.own, known, self._removed)
         if self._saved.addresses != before:
             self._update_join_addresses()
 

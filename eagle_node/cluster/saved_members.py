@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from pathlib import Path
 
 import msgspec
@@ -122,11 +122,17 @@ class SavedMembers:
             if join == self._join and not known:
                 self._successors = frozenset()
 
-    def update(self, own: Member, members: Collection[Member]) -> None:
-        """Follow a change of ``members``, which include the departed ones."""
+    def update(
+        self, own: Member, members: Collection[Member], removed: Set[str] = frozenset()
+    ) -> None:
+        """Follow a change of ``members``, which include the departed ones.
+
+        A dead member whose id is in ``removed`` counts as one that has left.
+        """
         if self._unheard:
             self._unheard -= {each.address for each in members}
-        self._successors = successors(own, members)
+        staying = [each for each in members if each.state.live or each.node_id not in removed]
+        self._successors = successors(own, staying)
         self._changed.notify()
 
     def retry_save(self) -> None:

@@ -339,9 +339,10 @@ class Membership:
                         callback(change)
         suspects = len(swim.others.suspicions)
         live = len(swim.others.live) + swim.own.state.live
-        if self._gauges != (swim.health, suspects, live):
-            self._gauges = swim.health, suspects, live
-            self.metrics.gossip_health.set(swim.health)
+        health = swim.health if swim.others.live else 0  # only an answered probe lowers the score
+        if self._gauges != (health, suspects, live):
+            self._gauges = health, suspects, live
+            self.metrics.gossip_health.set(health)
             self.metrics.members.labels("suspect").set(suspects)
             self.metrics.members.labels("alive").set(live - suspects)
         self._set_timer()

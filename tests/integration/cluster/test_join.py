@@ -46,7 +46,7 @@ from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour
 from tests.support.process import CommandFailed, run, running
-from tests.support.pulls import REPOSITORY, blob_url, pull_blob
+from tests.support.pulls import REPOSITORY, blob_url, metric, pull_blob
 from tests.support.registry import docker_registry
 from tests.support.site import scripted_site
 from tests.support.waiting import until, until_value
@@ -120,6 +120,17 @@ async def test_the_last_host_does_not_warn_of_those_that_have_left(hosts: Hosts)
     await hosts.run("a", "leave")
     await last.until_logged("no other node answers")
     await last.until_status(lambda status: "is alone" not in str(status["problems"]))
+    await last.restart()
+    assert "is alone" not in str((await last.status())["problems"])
+
+
+async def test_the_last_host_does_not_warn_of_a_dead_one_that_it_has_removed(hosts: Hosts) -> None:
+    first, last = await hosts.cluster("a", "b")
+    await first.kill()
+    await last.until_status(lambda status: "is alone" in str(status["problems"]))
+    assert await metric(last, "eagle_gossip_health_score") == 0
+    await hosts.run("b", "remove", "a")
+    await last.until_status(lambda status: "is alone" not in str(status["problems"]), timeout=60)
     await last.restart()
     assert "is alone" not in str((await last.status())["problems"])
 
