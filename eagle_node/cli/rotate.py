@@ -327,6 +327,8 @@ class _Rotation:
         again = "Run this again when these nodes can follow, or leave them behind with --force."
         if self._is_locked:
             again = _WAIT
+        elif self._removed:
+            again += " If they are gone too, name them all in one eagle-node remove."
         if self.is_finished:
             print(
                 f"key {key_id} is in use on {count}; {self._old.key_id()} is not accepted any more"

@@ -105,7 +105,10 @@ class Config:
     )
     rack: str = option(values.TEXT, "Rack within the zone", example='"7"')
     isolation_group: str = option(
-        values.TEXT, "Nodes of different groups do not share layers", example='"team-a"'
+        values.TEXT,
+        "Trackers pair a node only with nodes of its group; seeders serve all groups, so it is no "
+        "security boundary",
+        example='"team-a"',
     )
     seeder: tuple[Address, ...] = option(
         values.address(values.PEER_PORT),

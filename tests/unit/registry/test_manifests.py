@@ -352,7 +352,7 @@ async def test_the_tables_of_an_older_schema_are_replaced(tmp_path: Path) -> Non
 class BehindSeeder(Setup):
     """The registry is down, and a seeder has not heard of this node's denials."""
 
-    def __init__(self, store: ManifestStore, permissions: AuthorizationStore) -> None:
+    def __init__(self, store: ManifestStore, permissions: AuthorizationStore | None) -> None:
         super().__init__(store)
         self.authorizations = AuthorizationCache(self, CONFIG, permissions, clock=self.clock)
         self.cache = ManifestCache(self.authorizations, store, clock=self.clock)
@@ -379,17 +379,17 @@ async def test_only_a_newer_answer_of_a_seeder_undoes_a_denial(
 
         async def start() -> BehindSeeder:
             await process.aclose()
-            permissions = AuthorizationStore(tmp_path, CONFIG.stale_if_error, lambda: env.now)
+            permissions = AuthorizationStore(tmp_path, CONFIG.stale_if_error, lambda: node.now)
             return BehindSeeder(store, await process.enter_async_context(permissions))
 
-        env = Source()
-        env = node = await start()
+        node = BehindSeeder(store, None)  # the clock of the first start
+        node = await start()
         await node.get(TAG)
         node.now += 100
         node.error = denied(status)
         assert await node.outcomes(TAG) == {status}
         if is_restarted:
-            env = node = await start()
+            node = await start()
         node.now = 1200.0
         node.begin_outage(age_s=150)
         assert await node.outcomes(TAG, HEAD) == {"down"}

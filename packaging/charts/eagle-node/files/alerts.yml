@@ -1,4 +1,5 @@
 # Alert rules for Prometheus. Each says what is wrong for whom, and what to look at.
+# The window of a rate is half of its rule's "for", so that one short burst raises no alert.
 groups:
   - name: eagle-node
     rules:
@@ -35,7 +36,7 @@ groups:
           summary: "{{ $labels.instance }} has discarded wrong pieces from {{ $labels.source }}"
           description: "No client got them; pulls may take longer. A host with wrong pieces from its own disk is the cause, also for other nodes: check that disk (dmesg, smartctl). If there is none, a node's memory is bad, or a peer sends wrong bytes on purpose: --log-level debug names the peers."
       - alert: EagleFetchesFail
-        expr: sum by (instance, cause) (rate(eagle_blob_fetch_failures_total[10m])) > 0.05
+        expr: sum by (instance, cause) (rate(eagle_blob_fetch_failures_total[5m])) > 0.05
         for: 10m
         labels:
           severity: warning
@@ -43,7 +44,7 @@ groups:
           summary: "{{ $labels.instance }} cannot fetch blobs: {{ $labels.cause }}"
           description: "Clients get errors and fall back to their registry. eagle-node status names unavailable registries."
       - alert: EagleProxyErrors
-        expr: sum by (instance) (rate(eagle_proxy_requests_total{status=~"5.."}[10m])) / sum by (instance) (rate(eagle_proxy_requests_total[10m])) > 0.05
+        expr: sum by (instance) (rate(eagle_proxy_requests_total{status=~"5.."}[5m])) / sum by (instance) (rate(eagle_proxy_requests_total[5m])) > 0.05
         for: 10m
         labels:
           severity: warning
@@ -51,7 +52,7 @@ groups:
           summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of requests with a server error, its own or a registry's"
           description: "Its log and eagle-node status say why."
       - alert: EagleStaleAnswers
-        expr: sum(rate(eagle_stale_responses_total[10m])) > 0
+        expr: sum(rate(eagle_stale_responses_total[5m])) > 0
         for: 10m
         labels:
           severity: info
@@ -59,7 +60,7 @@ groups:
           summary: "A registry is down or limits the rate; pulls use its cached answers"
           description: "eagle-node status on any node names it. Answers get too old after --stale-if-error."
       - alert: EagleSavesLittle
-        expr: sum(rate(eagle_registry_bytes_total[1h])) / sum(rate(eagle_served_bytes_total[1h])) > 0.5 and sum(rate(eagle_served_bytes_total[1h])) > 1e6
+        expr: sum(rate(eagle_registry_bytes_total[30m])) / sum(rate(eagle_served_bytes_total[30m])) > 0.5 and sum(rate(eagle_served_bytes_total[30m])) > 1e6
         for: 1h
         labels:
           severity: info
@@ -82,7 +83,7 @@ groups:
           summary: "{{ $labels.instance }} answers late"
           description: "The process gets too little processor time or its network loses packets."
       - alert: EagleCacheThrashes
-        expr: rate(eagle_cache_evictions_total[30m]) > 0.2
+        expr: rate(eagle_cache_evictions_total[15m]) > 0.2
         for: 30m
         labels:
           severity: info
