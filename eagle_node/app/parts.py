@@ -60,7 +60,8 @@ from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.seeder_calls import SeederCalls
 from eagle_node.peer.traffic import Limits, PeerTraffic
-from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore, RegistryApi
+from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
+from eagle_node.registry.authorization_store import AuthorizationStore
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, CredentialForwarding, Credentials
 from eagle_node.registry.files import FileStore

@@ -14,7 +14,7 @@
 ``waiting``        how long a request waits; pings; when a stale answer is used
 ``servers``        which server gets a request: a mirror, the registry, or its storage
 ``client``         puts these together: check, fetch, forward
-``authorization``  who may read what, in memory and over restarts
+``authorization``  who may read what; ``authorization_store`` keeps that over restarts
 ``documents``      other reads that are cached: lists, and the answers of a hub
 ``manifests``      the cache of manifests, tags and documents
 ``files``          files of web servers, and their digests

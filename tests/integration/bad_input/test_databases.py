@@ -25,7 +25,7 @@ from eagle_node.cluster.raft.storage import RaftStorage
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.values import NodeId, Origin, digest_of
 from eagle_node.preheat.jobs import JobStore
-from eagle_node.registry.authorization import AuthorizationStore
+from eagle_node.registry.authorization_store import AuthorizationStore
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.files import FileDigest, FileStore, TrustedDigest
 from eagle_node.registry.images import BlobDescriptor, ManifestContent

@@ -25,7 +25,7 @@ from eagle_node.common.errors import DatabaseFull, StartError, Unavailable
 from eagle_node.common.sqlite import Database
 from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
-from eagle_node.registry.authorization import AuthorizationStore
+from eagle_node.registry.authorization_store import AuthorizationStore
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.storage.conformance import chunked

@@ -10,7 +10,8 @@ import pytest
 
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import CLOCK_SLACK_S, AuthorizationCache, AuthorizationStore
+from eagle_node.registry.authorization import AuthorizationCache
+from eagle_node.registry.authorization_store import CLOCK_SLACK_S, AuthorizationStore
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from eagle_node.common.errors import DigestMismatch, EagleError, Unavailable
 from eagle_node.common.sqlite import Database
 from eagle_node.common.values import digest_of
-from eagle_node.registry.authorization import AuthorizationCache, AuthorizationStore, ManifestQuery
+from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
+from eagle_node.registry.authorization_store import AuthorizationStore
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.manifests import (
     ManifestCache,
