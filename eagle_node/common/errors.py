@@ -70,7 +70,12 @@ class Denied(EagleError):
     def copy(self) -> Denied:
         """A copy without traceback, to be cached or raised again."""
         headers = {"challenge": self.challenge, "retry_after": self.retry_after}
-        return Denied(str(self), status=self.status, code=self.code, remedy=self.remedy, **headers)
+        kind = NotConfigured if isinstance(self, NotConfigured) else Denied
+        return kind(str(self), status=self.status, code=self.code, remedy=self.remedy, **headers)
+
+
+class NotConfigured(Denied):
+    """This node's own configuration excludes a registry. That of another node may allow it."""
 
 
 class Unavailable(EagleError):

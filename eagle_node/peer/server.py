@@ -12,7 +12,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from eagle_node.common import clock, json
-from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.errors import EagleError, NotConfigured, Unavailable
 from eagle_node.common.net import is_host_local, is_of_this_host, peer_address
 from eagle_node.common.tasks import background, monotonic
 from eagle_node.common.tracing import (
@@ -183,6 +183,8 @@ class CallServer(Struct, frozen=True):
                 async with aclosing(answer(call, self._caller(request, call))) as replies:
                     async for reply in replies:
                         await response.write(reply)
+        except NotConfigured as error:  # the caller would take a 404 for the registry's
+            await response.write(Error.of(Unavailable(str(error))))
         except EagleError as error:
             await response.write(Error.of(error))
         finally:

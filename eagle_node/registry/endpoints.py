@@ -34,7 +34,7 @@ from eagle_node.common.dial import (
     is_restricted,
     numeric_address,
 )
-from eagle_node.common.errors import Denied, Unavailable, UsageError
+from eagle_node.common.errors import Denied, NotConfigured, Unavailable, UsageError
 from eagle_node.common.net import (
     Address,
     address_of,
@@ -142,13 +142,13 @@ class Endpoints:
         return registry in self.configured or not self._config.only_configured_registries
 
     def of(self, registry: str) -> RegistryEndpoint:
-        """The endpoint of ``registry``. Raises `Denied` with 404 if it is not allowed."""
+        """The endpoint of ``registry``. Raises `NotConfigured` if it is not allowed."""
         if (known := self.configured.get(registry)) is not None:
             return known
         if not self.allows(registry):
             why = f"registry {registry} is not configured on this node (--registry {registry}=URL)"
             remedy = "correct the image's name, or add its registry with --registry"
-            raise Denied(why, status=404, code="NAME_UNKNOWN", remedy=remedy)
+            raise NotConfigured(why, status=404, code="NAME_UNKNOWN", remedy=remedy)
         return RegistryEndpoint(name=registry, base=URL(self._base_url(registry)))
 
     def mirrors_of(self, registry: str) -> list[RegistryEndpoint]:
