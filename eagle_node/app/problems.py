@@ -82,6 +82,7 @@ class Problems(Struct, frozen=True, kw_only=True):
         if self.cluster is not None:
             yield from self.cluster.problems()
             yield from self._check_address(self.cluster)
+            yield from _check_roles(self.cluster)
         for nodes in self.incompatible:
             yield from nodes.problems()
         if self.network is not None:
@@ -181,3 +182,12 @@ class Problems(Struct, frozen=True, kw_only=True):
             if self.network is not None and (other := self.network.other_address):
                 remedy = f"they reach it at {other}: set --advertise {other}"
             yield warning("address", f"{advertised}but other nodes get no answer there", remedy)
+
+
+def _check_roles(cluster: Cluster) -> Iterator[Finding]:
+    """A role has holders even without a leader, unless each live member excludes it."""
+    for role, holders in cluster.holders.holders.items():
+        if not holders and cluster.state is not None:
+            text = f"no live node may be a {role}, so hosts share fewer layers, or none"
+            remedy = f"start one that may, or take {role} out of exclude-role on a few hosts"
+            yield warning("cluster", text, remedy)
