@@ -60,7 +60,7 @@ from eagle_node.peer.receiver import Receiver
 from eagle_node.peer.remote_registry import FilesViaSeeder, RegistryViaSeeder
 from eagle_node.peer.seeder_calls import SeederCalls
 from eagle_node.peer.traffic import Limits, PeerTraffic
-from eagle_node.registry.authorization import AuthorizationCache, RegistryApi
+from eagle_node.registry.authorization import AuthorizationCache, RegistryApi, RepositoryDenials
 from eagle_node.registry.authorization_store import AuthorizationStore
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import ANONYMOUS, CredentialForwarding, Credentials
@@ -114,6 +114,7 @@ class Parts:
         """Each says whether a service could stop now without harm."""
         self.on_rebuild: list[Callable[[], None]] = []
         """Called when the idle node is about to be built again, so that it stays idle."""
+        self._denials = RepositoryDenials()
         self.problem_checks: list[Callable[[], Iterable[Finding]]] = []
         """Each gives the current problems of a service that only some nodes run."""
         self.api_socket: socket.socket | None = None
@@ -539,6 +540,7 @@ class Parts:
             wait=self.registry.fresh_or_stale,
             repository_of=self.upstreams.repository_of,
             imports=self.imports,
+            denials=self._denials,
         )
 
     def _catalog_nodes(self) -> list[Node]:
@@ -618,7 +620,12 @@ class Parts:
             download=RateLimit(0) if is_on_host else self.traffic.download,
         )
         self.stack.push_async_callback(store.aclose)
-        self.cache.on_commit.append(store.upload)
+
+        def upload_as_seeder(digest: Digest) -> None:
+            if Role.SEEDER in self.own.roles:  # with elections, every node has the store
+                store.upload(digest)
+
+        self.cache.on_commit.append(upload_as_seeder)
         self.problem_checks.append(store.problems)
         return store
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Self
 
 from msgspec.structs import replace
@@ -146,7 +146,19 @@ class DownloadManager:
         if (handle := self.cache.hold(file)) is None:
             await download.wait_finished()
             handle = await self.open_file(request, file.size)
-        return OpenBlob(self, request, handle, download.authorized_at)
+        with ExitStack() as on_failure:
+            on_failure.enter_context(handle)
+            authorized_at = await self._confirmed(request, download.authorized_at)
+            on_failure.pop_all()
+        return OpenBlob(self, request, handle, authorized_at)
+
+    async def _confirmed(self, request: BlobRequest, authorized_at: float) -> float:
+        """The time of a download's permission, or of a new one if the client was denied since."""
+        age_s = monotonic() - authorized_at
+        if await self._authorizations.was_denied_within(request.blob, request.credentials, age_s):
+            permission = await self._authorizations.check(request.blob, request.credentials)
+            return monotonic() - permission.age_s
+        return authorized_at
 
     async def open_file(self, request: BlobRequest, size: int | None) -> BlobHandle:
         """The file for a request that is authorized. The caller closes the handle.

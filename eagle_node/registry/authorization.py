@@ -166,6 +166,34 @@ class _Decision(Struct, frozen=True):
     """The time of the permission that is on disk."""
 
 
+class RepositoryDenials:
+    """When each client was last denied a repository. All caches of a node share one record.
+
+    A ``group`` is a hash of credentials and repository with `salt`.
+    """
+
+    def __init__(self, limit: int = MAX_PERMISSIONS) -> None:
+        self.salt = secrets.token_bytes(16)
+        self.count = 0
+        self._limit = limit
+        self._last = BoundedDict[bytes, tuple[float, int]](limit)
+        self._evicted = (-math.inf, 0)
+
+    def add(self, group: bytes, now: float) -> None:
+        """Record a denial."""
+        if len(self._last) == self._limit and group not in self._last:
+            _, self._evicted = self._last.popitem(last=False)
+        self.count += 1
+        self._last[group] = now, self.count
+
+    def last(self, group: bytes) -> tuple[float, int]:
+        """The time of the last denial, and the `count` after it.
+
+        For a group without an entry it is the last evicted one, so no revoked permission returns.
+        """
+        return self._last.get(group, self._evicted)
+
+
 class AuthorizationCache:
     """Asks ``source`` whether a client may read a blob. Caches the last ``limit`` decisions.
 
@@ -186,26 +214,21 @@ class AuthorizationCache:
         imports: Imports = NO_IMPORTS,
         clock: Clock = monotonic,
         limit: int = MAX_PERMISSIONS,
+        denials: RepositoryDenials | None = None,
     ) -> None:
         self.source = source
         self.wait = wait
         self.imports = imports
         self.max_stale_s = config.stale_if_error
+        self.denial_ttl_s = config.denial_ttl
         self._repository_of = repository_of
         self._config = config
         self._store = store
         self._metrics = metrics
         self._clock = clock
-        self._limit = limit
         self._in_flight = SingleFlight[Subject, BlobPermission]("authorization check")
-        self._salt = secrets.token_bytes(16)
         self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
-        self._denied = BoundedDict[bytes, tuple[float, int]](limit)
-        """Time and number of the last denial of a repository, by `_GROUP`."""
-        self._evicted_denial = (-math.inf, 0)
-        """The last denial that `_denied` has evicted. It counts for every group without an entry,
-        so that no revoked permission returns."""
-        self._denials = 0
+        self._denials = denials or RepositoryDenials(limit)
         self._logins = BoundedDict[bytes, Credentials](_MAX_TOKENS)
         """The login for which each token was issued, by a hash of registry and token."""
         self._token_scopes = ExpiringDict[bytes, None](_MAX_TOKENS, clock=clock)
@@ -322,7 +345,7 @@ class AuthorizationCache:
     def salted(self, *parts: str, credentials: Credentials) -> hashlib.blake2b:
         """A salted hash of ``parts`` and ``credentials``."""
         text = "\0".join((*parts, identity_of(credentials)))
-        return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=self._salt)
+        return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=self._denials.salt)
 
     def get(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
         """The unexpired permission, or None on a cache miss. A cached denial raises `Denied`."""
@@ -340,13 +363,17 @@ class AuthorizationCache:
             raise decision.denial.copy()
         return BlobPermission(size=decision.size, age_s=age_s)
 
-    async def get_stale(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
+    async def get_stale(
+        self, blob: BlobRef, credentials: Credentials, *, with_anonymous: bool = True
+    ) -> BlobPermission | None:
         """A stale permission from memory or disk, for use while the registry is unavailable.
 
         An anonymous permission is valid for all clients, because any client can omit its
         credentials.
         """
-        identities = dict.fromkeys((credentials, ANONYMOUS))
+        identities = {credentials: None}
+        if with_anonymous:
+            identities[ANONYMOUS] = None
         login = self.login_of(blob, credentials)
         scope = self._token_scope(blob.repository, credentials)
         if login is not None and scope in self._token_scopes:
@@ -380,7 +407,7 @@ class AuthorizationCache:
         if self._store is not None and decided_at >= stored_at + _RENEW_S:
             self._store.allowed(blob, credentials, size, age_s)
             stored_at = decided_at
-        self._decisions[key] = _Decision(decided_at, size, None, self._denials, stored_at)
+        self._decisions[key] = _Decision(decided_at, size, None, self._denials.count, stored_at)
 
     def revoke(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> None:
         """Revoke the permissions that ``denial`` contradicts. The denial itself is not cached."""
@@ -396,10 +423,7 @@ class AuthorizationCache:
             self._store.revoke(blob, credentials, with_repository=is_of_repository)
         key = self.key(blob, credentials)
         if is_of_repository:
-            if len(self._denied) == self._limit and key[_GROUP] not in self._denied:
-                _, self._evicted_denial = self._denied.popitem(last=False)
-            self._denials += 1
-            self._denied[key[_GROUP]] = self._clock(), self._denials
+            self._denials.add(key[_GROUP], self._clock())
         if (decision := self._decisions.get(key)) and decision.denial is None:
             del self._decisions[key]
 
@@ -422,7 +446,7 @@ class AuthorizationCache:
 
     def _is_revoked(self, key: AuthorizationKey, decided_at: float) -> bool:
         """Whether the repository was denied after a permission of that time."""
-        denied_at, _ = self._denied.get(key[_GROUP], self._evicted_denial)
+        denied_at, _ = self._denials.last(key[_GROUP])
         return denied_at > decided_at
 
     def _last(self, key: AuthorizationKey) -> _Decision | None:
@@ -430,5 +454,5 @@ class AuthorizationCache:
         decision = self._decisions.get(key)
         if decision is None or decision.denial is not None:
             return decision
-        _, number = self._denied.get(key[_GROUP], self._evicted_denial)
+        _, number = self._denials.last(key[_GROUP])
         return decision if number <= decision.denials else None

@@ -26,11 +26,7 @@ from eagle_node.common.files import set_aside, write_atomically
 from eagle_node.common.sqlite import AnswerStore, OptionalStore, select
 from eagle_node.common.tasks import Clock, TaskSet
 from eagle_node.common.values import BoundedDict
-from eagle_node.registry.credentials import (
-    ANONYMOUS,
-    ClientCredentials,
-    Credentials,
-)
+from eagle_node.registry.credentials import ANONYMOUS, ClientCredentials, Credentials
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import BlobPermission
 
@@ -41,7 +37,6 @@ RepositoryOf = Callable[[BlobRef], str | None]
 
 def no_repository(_: BlobRef) -> None:
     """The `RepositoryOf` of a node without hubs."""
-    return
 
 
 class Scope(Struct, frozen=True):
@@ -138,7 +133,7 @@ class AuthorizationStore(AnswerStore):
                 await self.forget()
                 self._failed_at = self._clock()
                 self._wake.set()
-        latest = self._rows(tuple[float], "SELECT coalesce(max(decided_at), 0) FROM refusal")
+        latest = self._rows(tuple[float], "SELECT decided_at FROM refusal ORDER BY 1 DESC LIMIT 1")
         for (decided_at,) in await self._optional.attempt(latest, is_read=True) or ():
             self._last_denial_before_start = decided_at
         self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)

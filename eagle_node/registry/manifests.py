@@ -252,9 +252,12 @@ class ManifestCache:
     """Serves manifests and other documents. Equal concurrent requests share one to the source.
 
     What never changes, such as a digest, is served from the store while the client's permission is
-    cached. Anything else goes to the source; the response or denial is reused for ``tag_ttl_s``. A
-    stored manifest is revalidated with HEAD, because pull limits count only GETs. While the source
-    is unavailable, takes too long or limits requests, the client's last response is served stale.
+    cached. Anything else goes to the source; the response is reused for ``tag_ttl_s``, and a
+    denial for at most ``--denial-ttl``.
+
+    A stored manifest is revalidated with HEAD, because pull limits count only GETs. While the
+    source is unavailable, takes too long or limits requests, the client's last response is served
+    stale.
     """
 
     def __init__(
@@ -384,7 +387,8 @@ class ManifestCache:
         except (Unavailable, Denied) as error:
             if isinstance(error, Denied) and error.status != 429:
                 if not _is_head(query) or error.status in DENIAL_STATUSES:  # a GET may work
-                    self._recent[key] = error.copy()
+                    ttl_s = min(self._tag_ttl_s, self.authorizations.denial_ttl_s)
+                    self._recent.set(key, error.copy(), ttl_s=ttl_s)
                 await self._record_denial(query, error)
                 raise
             if found := await self._stale(query):
@@ -443,11 +447,13 @@ class ManifestCache:
         if _is_immutable(query):
             return 0.0
         last = await self.authorizations.get_stale(_confirmation(query, digest), query.credentials)
-        if last is not None and isinstance(query, ManifestQuery):
-            return last.age_s  # a newer 404 is an anonymous client's, and may hide a private tag
         age_s = max_s if last is None else min(last.age_s, max_s)
         if _tag_of(query):
-            absence = await self.authorizations.get_stale(_absence(query), query.credentials)
+            # An anonymous client's 404 may hide a private tag.
+            may_be_private = last is not None and isinstance(query, ManifestQuery)
+            absence = await self.authorizations.get_stale(
+                _absence(query), query.credentials, with_anonymous=not may_be_private
+            )
             if absence is not None and absence.age_s < age_s:
                 return None
         return age_s

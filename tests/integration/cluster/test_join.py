@@ -28,7 +28,9 @@ from eagle_node.common.files import partial_file
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
 from eagle_node.common.tasks import background
+from eagle_node.common.values import Digest
 from eagle_node.config.shared import FILE_NAME, SharedSettings, read_settings, write_settings
+from eagle_node.download.blob_store import object_name
 from eagle_node.peer.client import SeederClient
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
@@ -133,6 +135,32 @@ async def test_the_last_host_does_not_warn_of_a_dead_one_that_it_has_removed(hos
     await last.until_status(lambda status: "is alone" not in str(status["problems"]), timeout=60)
     await last.restart()
     assert "is alone" not in str((await last.status())["problems"])
+
+
+async def test_status_names_a_role_that_all_live_nodes_exclude(hosts: Hosts) -> None:
+    await hosts.run("a", "init")
+    node = await hosts.start("a", "--exclude-role=seeder")
+    (problem,) = (await node.until_status(lambda status: status["problems"]))["problems"]
+    assert "take seeder out of exclude-role" in problem["remedy"]
+    await hosts.run("b", "join", *await hosts.invitation("a"))
+    await hosts.start("b")
+    await node.until_status(lambda status: not status["problems"])
+
+
+async def test_only_seeders_upload_to_the_blob_store(hosts: Hosts, tmp_path: Path) -> None:
+    await hosts.run("a", "init")
+    seeder = await hosts.start("a", f"--blob-store=file://{tmp_path}/of-a")
+    await hosts.run("b", "join", *await hosts.invitation("a"))
+    other = await hosts.start("b", f"--blob-store=file://{tmp_path}/of-b", "--exclude-role=seeder")
+    await seeder.until_logged("now a seeder")
+    stored = [tmp_path / "of-a", tmp_path / "of-b"]
+    names = []
+    for seed in range(3):  # the later ones give the first upload time
+        digest = hosts.site.registry.add_random(MIB, seed=seed)
+        await pull_blob(other, digest)
+        names.append(object_name(Digest(digest)))
+        await until((stored[0] / names[-1]).exists)
+    assert not (stored[1] / names[0]).exists()
 
 
 async def test_a_second_join_gives_new_addresses_only_to_a_host_that_is_alone(hosts: Hosts) -> None:

@@ -15,7 +15,7 @@ import pytest_asyncio
 from eagle_node.common.tasks import background, run_to_end
 from tests.support import http
 from tests.support.faults import Fault, Link, link
-from tests.support.node import Node, cluster_key
+from tests.support.node import Node, cluster_key, eagle_node
 from tests.support.origin import NAME, Behaviour, Origin
 from tests.support.pulls import blob_url, manifest_url, pull_blob, refusal
 from tests.support.registry import free_port
@@ -196,3 +196,37 @@ async def test_a_seeder_that_has_missed_a_refusal_does_not_undo_it(
         await refusal(manifest_url(node, image.tag), status=502)
         if status == 403:
             await refusal(blob_url(node, image.blobs[0]), status=502)
+
+
+async def test_a_refusal_for_another_node_ends_what_a_seeder_serves_itself(tmp_path: Path) -> None:
+    async with scripted_site(tmp_path, *cluster_key(tmp_path / "key")) as site:
+        seeder = await site.node("seeder")
+        node = await site.node("node", *seeder.pins)
+        image = ScriptedImage(site.registry, "latest")
+        await image.pull(seeder)
+        for name in (*image.names, "other"):
+            site.registry.always(name, Behaviour(status=401))
+        await refusal(manifest_url(node, "other"), status=401)
+        await refusal(blob_url(seeder, image.blobs[0]), status=401)
+
+
+async def test_a_seeders_older_permission_opens_no_new_download(tmp_path: Path) -> None:
+    flags = ("--tag-ttl=0", *cluster_key(tmp_path / "key"))  # so the seeder misses the refusal
+    async with scripted_site(tmp_path, *flags) as site:
+        seeder = await site.node("seeder")
+        node = await site.node("node", *seeder.pins)
+        image = ScriptedImage(site.registry, "latest")
+        await image.pull(seeder)
+        for name in image.names:
+            site.registry.always(name, Behaviour(status=403))
+        await refusal(manifest_url(node, image.tag), status=403)
+        for blob in image.blobs:
+            await refusal(blob_url(node, blob), status=403)
+
+
+async def test_a_seeder_that_excludes_a_registry_is_passed_over(tmp_path: Path) -> None:
+    key = cluster_key(tmp_path / "key")
+    async with scripted_site(tmp_path, *key) as site:
+        only = ("--only-configured-registries", *key)
+        seeder = await site.enter(eagle_node(tmp_path / "seeder", *only))
+        await ScriptedImage(site.registry, "latest").pull(await site.node("node", *seeder.pins))

@@ -14,7 +14,7 @@ from eagle_node.common.sqlite import Database
 from eagle_node.common.values import digest_of
 from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery
 from eagle_node.registry.authorization_store import AuthorizationStore
-from eagle_node.registry.credentials import Credentials
+from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.manifests import (
     ManifestCache,
     ManifestStore,
@@ -400,3 +400,20 @@ async def test_only_a_newer_answer_of_a_seeder_undoes_a_denial(
         assert await node.outcomes(TAG, by=BOB) == {"stale"}
         node.begin_outage(age_s=50)
         assert await node.outcomes(TAG) == {"stale"}
+
+
+async def test_a_clients_own_404_ends_a_tag_that_was_public(env: Setup) -> None:
+    await env.get(TAG, ANONYMOUS)
+    env.error, env.now = denied(404), env.now + 10
+    assert await env.outcomes(TAG) == {404}
+    env.error, env.now = DOWN, env.now + 10
+    assert await env.outcomes(TAG) == {"down"}
+
+
+async def test_a_long_ttl_of_tags_does_not_hide_a_push() -> None:
+    async with ManifestStore(None) as store:
+        env = Setup(store, ttl_s=3600)
+        env.error = denied(404)
+        assert await env.outcomes(TAG) == {404}
+        env.error, env.now = None, env.now + CONFIG.denial_ttl
+        assert await env.outcomes(TAG) == {"fresh"}
