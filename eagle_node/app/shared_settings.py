@@ -81,7 +81,7 @@ class SettingsSync:
             if (state := self._cluster.state) is not None:
                 self._read_store(state.settings, self._key_file.keys)
             await self._adopt_latest()
-            if self.stored.version >= self.own.version:
+            if self.stored.rank >= self.own.rank:
                 self._publish_at = math.inf
             elif state is not None and state.is_available:
                 await self._publish_when_due()
@@ -115,7 +115,7 @@ class SettingsSync:
         self._entries = dict(entries)
         self._keys = keys
         self.stored = self.verify(entries)
-        if self.stored.version >= self._latest.version:
+        if self.stored.rank >= self._latest.rank:
             self._latest = self.stored
 
     async def _read_copy(self) -> None:
@@ -144,7 +144,7 @@ class SettingsSync:
     async def _adopt_latest(self) -> None:
         """It also replaces a copy of the same version, which is damaged or has come second."""
         latest = self._latest
-        if not latest.version or latest.version < self.own.version or latest == self.own:
+        if not latest.version or latest.rank < self.own.rank or latest == self.own:
             self._write_error = ""
             return
         await self._stop_if_replaced()

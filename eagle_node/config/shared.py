@@ -1,6 +1,6 @@
 """The settings that all hosts of a cluster share, and their two forms.
 
-They are one document with a revision; the higher version wins. Each node has a copy in its data
+They are one document with a revision; the higher rank wins. Each node has a copy in its data
 directory, and reads it at its start like a configuration file. The copies meet in the lease store
 (`app.shared_settings`), whose values are short, so there the document is cut into chunks.
 """
@@ -67,12 +67,20 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
     """Whether the operator has chosen Docker's HTTPS proxy for them."""
     removed: tuple[str, ...] = ()
     """The ids of the latest nodes that have left for good, or were removed."""
+    is_of_former_key: bool = False
+    """Whether its node has since started with only new keys, so that it may be another cluster's.
+    It still counts if there is no other, as when all hosts get a new key at once."""
 
     def __post_init__(self) -> None:
         if self.version > time.time() + _MAX_AHEAD:
             raise ValueError("the version is too high")
         for name in self.registries:  # root makes paths of them
             parse_registry_name(name)
+
+    @property
+    def rank(self) -> tuple[bool, int]:
+        """Of two copies, the one with the higher rank wins."""
+        return self.version > 0 and not self.is_of_former_key, self.version
 
     @property
     def revision(self) -> str:
@@ -90,7 +98,9 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
         new = replace(new, certificates=used, removed=new.removed[-_MAX_REMOVED:])
         if new == self:
             return self
-        new = replace(new, version=self.version + 1, writer=secrets.token_hex(4))
+        new = replace(
+            new, version=self.version + 1, writer=secrets.token_hex(4), is_of_former_key=False
+        )
         if len(new.chunks()) > _MAX_CHUNKS:
             raise UsageError(
                 f"the cluster's settings would exceed {_MAX_CHUNKS * _CHUNK_LENGTH} bytes; unset "
@@ -197,20 +207,10 @@ def write_settings(data_dir: Path, settings: SharedSettings) -> None:
             )
 
 
-def reset_version(data_dir: Path) -> None:
-    """Give a node's copy the lowest version, so that it replaces no settings of its cluster.
-
-    That is for a copy from the time of another key, which may be another cluster's. It still counts
-    if the cluster has no settings, as when all hosts get a new key at once. On a full disk it
-    is deleted instead.
-    """
-    settings = read_settings(data_dir)
-    if settings.version > 1:
-        try:
-            write_settings(data_dir, replace(settings, version=1))
-        except OSError:
-            with suppress(OSError):
-                (data_dir / FILE_NAME).unlink()
+def mark_as_of_former_key(data_dir: Path) -> None:
+    """Set `SharedSettings.is_of_former_key` in a node's copy, if it has one. Raises `OSError`."""
+    if (settings := read_settings(data_dir)).version:
+        write_settings(data_dir, replace(settings, is_of_former_key=True))
 
 
 def settings_files(data_dir: Path) -> list[Path]:
