@@ -417,3 +417,20 @@ async def test_a_long_ttl_of_tags_does_not_hide_a_push() -> None:
         assert await env.outcomes(TAG) == {404}
         env.error, env.now = None, env.now + CONFIG.denial_ttl
         assert await env.outcomes(TAG) == {"fresh"}
+
+
+async def test_a_head_confirms_a_seeders_answer_from_before_a_denial(env: Setup) -> None:
+    """Pull limits count GETs."""
+
+    class Origin(Setup):
+        async def fetch_at_origin(self, query: Query) -> Manifest:
+            assert isinstance(query, ManifestQuery)
+            self.methods.append(f"{query.method} at the origin")
+            return replace(MANIFEST, body=b"")
+
+    env = Origin(env.store)
+    env.error = denied(401)
+    assert await env.outcomes(replace(TAG, reference=Tag("mistyped"))) == {401}
+    env.error, env.response = None, replace(MANIFEST, age_s=2)
+    assert (await env.get(TAG)).body == MANIFEST.body
+    assert env.methods == ["GET", "GET", "HEAD at the origin"]
