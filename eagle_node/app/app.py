@@ -30,6 +30,7 @@ from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
 from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts, retry_write
+from eagle_node.app.problems import check_roles
 from eagle_node.app.reload import Refusal, Reloader, alone, check_usable, is_removed, with_rebuilt
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.catalog.service import ImportService
@@ -217,6 +218,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         parts.tracker.trackers = own.trackers()
         parts.work["cluster"] = own.cluster.run
         parts.work["fitness"] = partial(watch_fitness, parts, own.cluster, network)
+        parts.problem_checks.append(partial(check_roles, own))
     else:
         parts.problem_checks.append(parts.tracker.problems)
     shared = None

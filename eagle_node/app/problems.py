@@ -25,6 +25,8 @@ from eagle_node.common.files import read_findings
 from eagle_node.common.net import bound_address, interface_addresses, is_loopback, is_of_this_host
 from eagle_node.common.tasks import failed_tasks
 from eagle_node.common.wire import IncompatibleNodes
+from eagle_node.config.values import Role
+from eagle_node.download.own_node import OwnNode
 from eagle_node.preheat.keeper import Keeper
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.health import CHECK_REGISTRY, remedy_for
@@ -82,7 +84,6 @@ class Problems(Struct, frozen=True, kw_only=True):
         if self.cluster is not None:
             yield from self.cluster.problems()
             yield from self._check_address(self.cluster)
-            yield from _check_roles(self.cluster)
         for nodes in self.incompatible:
             yield from nodes.problems()
         if self.network is not None:
@@ -184,10 +185,12 @@ class Problems(Struct, frozen=True, kw_only=True):
             yield warning("address", f"{advertised}but other nodes get no answer there", remedy)
 
 
-def _check_roles(cluster: Cluster) -> Iterator[Finding]:
-    """A role has holders even without a leader, unless each live member excludes it."""
-    for role, holders in cluster.holders.holders.items():
-        if not holders and cluster.state is not None:
+def check_roles(own: OwnNode) -> Iterator[Finding]:
+    """For elected roles. Each has holders even without a leader, unless all members exclude it."""
+    if own.cluster is None or own.cluster.state is None:
+        return
+    for role, holders in ((Role.SEEDER, own.seeders()), (Role.TRACKER, own.trackers())):
+        if not holders:
             text = f"no live node may be a {role}, so hosts share fewer layers, or none"
             remedy = f"start one that may, or take {role} out of exclude-role on a few hosts"
             yield warning("cluster", text, remedy)

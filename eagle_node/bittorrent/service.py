@@ -23,6 +23,7 @@ from eagle_node.common.errors import (
     DigestMismatch,
     EagleError,
     NoSpace,
+    NotConfigured,
     StartError,
     Unavailable,
 )
@@ -177,6 +178,8 @@ class MetaInfoServer:
 
 def _status_of(error: Exception) -> grpc.StatusCode:
     match error:
+        case NotConfigured():  # the caller's node may allow that registry
+            return grpc.StatusCode.UNAVAILABLE
         case Denied(status=status):
             return _STATUS_OF_DENIAL.get(status, grpc.StatusCode.FAILED_PRECONDITION)
         case BadName() | BadDigest() | DecodeError():

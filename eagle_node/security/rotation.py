@@ -69,8 +69,8 @@ def check_single(keys: KeyRing) -> Finding | None:
         return None
     text = f"key {keys.key_id()} is in use, {len(keys.others)} more accepted"
     remedy = (
-        "finish the change of keys: run eagle-node remove or keys rotate again, or keys remove on "
-        "each host"
+        "finish the change of keys: run eagle-node remove or keys rotate again, or take the other "
+        "keys out of each host's key file (keys remove)"
     )
     return warning("cluster key", text, remedy)
 

@@ -139,12 +139,12 @@ async def test_the_last_host_does_not_warn_of_a_dead_one_that_it_has_removed(hos
 
 async def test_status_names_a_role_that_all_live_nodes_exclude(hosts: Hosts) -> None:
     await hosts.run("a", "init")
-    node = await hosts.start("a", "--exclude-role=seeder")
-    (problem,) = (await node.until_status(lambda status: status["problems"]))["problems"]
-    assert "take seeder out of exclude-role" in problem["remedy"]
+    node = await hosts.start("a", "--exclude-role=seeder,tracker", "--tracker=http://127.0.0.1:9")
+    status = await node.until_status(lambda status: "take seeder out of" in str(status["problems"]))
+    assert "take tracker out of" not in str(status["problems"])
     await hosts.run("b", "join", *await hosts.invitation("a"))
     await hosts.start("b")
-    await node.until_status(lambda status: not status["problems"])
+    await node.until_status(lambda status: "exclude-role" not in str(status["problems"]))
 
 
 async def test_only_seeders_upload_to_the_blob_store(hosts: Hosts, tmp_path: Path) -> None:
@@ -419,14 +419,24 @@ async def test_a_backup_from_another_cluster_replaces_no_settings(hosts: Hosts) 
 
 
 async def test_the_settings_outlast_a_new_key_on_all_hosts(hosts: Hosts) -> None:
-    (node,) = await hosts.cluster("a")
-    for size in ("2GB", "3GB"):
-        await hosts.run("a", "config", "set", "--cluster", "cache-size", size)
-    await node.terminate()
-    replace_key_file(hosts.key_file("a"), new_key())
-    await node.start()
-    await hosts.run("a", "config", "set", "--cluster", "tag-ttl", "7")
-    assert read_settings(node.directory / "data").options["cache-size"] == "3GB"
+    """The host that has missed a change starts first."""
+    current, outdated = await hosts.cluster("a", "b")
+    data = outdated.directory / "data"
+    await hosts.run("b", "config", "set", "--cluster", "cache-size", "2GB")
+    await outdated.terminate()
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "3GB")
+    await current.terminate()
+    keys = new_key()
+    for name, node in (("a", current), ("b", outdated)):
+        replace_key_file(hosts.key_file(name), keys)
+        for path in node.directory.glob("data/raft.sqlite*"):
+            path.unlink()
+    await outdated.start()
+    await outdated.until_status(lambda status: status["cluster"]["settings"])
+    await current.start()
+    await until(lambda: read_settings(data).options == {"cache-size": "3GB"})
+    await hosts.run("b", "config", "set", "--cluster", "tag-ttl", "7")
+    assert not read_settings(data).is_of_former_key
 
 
 async def test_a_node_that_is_restarted_late_brings_no_former_member(hosts: Hosts) -> None:
