@@ -141,6 +141,7 @@ class Reloader:
         changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
         self._apply(config, changed)
         self.loaded = config
+        parts.registry.endpoints.note_next(config)
         for callback in self.on_reload:
             callback()
         result = f"configuration reloaded: applied {', '.join(changed) or 'no change'}"

@@ -180,6 +180,7 @@ class CallServer(Struct, frozen=True):
                 call = await _read_call(request, kind)
                 note({"eagle.request_id": request_id.get(), "eagle.node": call.node_id})
                 self._follow_origin(call, response)
+                self._require_current_url(call.origin)
                 async with aclosing(answer(call, self._caller(request, call))) as replies:
                     async for reply in replies:
                         await response.write(reply)
@@ -202,6 +203,12 @@ class CallServer(Struct, frozen=True):
         if self.trust.believes_nodes:
             for registry in call.served_elsewhere:
                 client.health.reported_served_elsewhere(registry)
+
+    def _require_current_url(self, registry: str) -> None:
+        """The caller's client may have a password that is only for the registry's new server."""
+        client = self.registry_client
+        if registry and client is not None and client.endpoints.is_moving(registry):
+            raise Unavailable(f"it has not yet applied the new URL of {registry}")
 
     def _caller(self, request: web.Request, call: Call) -> Caller:
         if (address := peer_address(request.get_extra_info("peername"))) is None:

@@ -46,7 +46,7 @@ from tests.support.fleet import until_converged
 from tests.support.images import push, random_image
 from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, Node
-from tests.support.origin import NAME, Behaviour
+from tests.support.origin import NAME, Behaviour, scripted_origin
 from tests.support.process import CommandFailed, run, running
 from tests.support.pulls import REPOSITORY, blob_url, metric, pull_blob
 from tests.support.registry import docker_registry
@@ -893,6 +893,29 @@ async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts:
     assert (await http.get(url, ssl=identity.ssl_context(server=False))).status == 200
     async with SeederClient(identity=identity) as client:
         await client.check_blob(seeder, blob, ANONYMOUS)
+
+
+async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts: Hosts) -> None:
+    former = hosts.site.registry
+    slow = former.add_random(8 * MIB)
+    former.always(slow, Behaviour(rate=100_000))
+    await hosts.run("a", "init")
+    seeder = await hosts.start("a")
+    await hosts.run("a", "config", "set", "--cluster", "registry", f"moved.test={former.url}")
+    await seeder.until_logged("starts again to apply registry")
+    await until_converged(seeder)
+    await hosts.run("b", "join", *await hosts.invitation("a"))
+    other = await hosts.start("b", "--exclude-role=seeder")
+    async with scripted_origin() as new, background(pull_blob(seeder, slow), name="slow pull"):
+        await until(lambda: former.sent(slow))
+        await hosts.run("a", "config", "set", "--cluster", "registry", f"moved.test={new.url}")
+        await seeder.until_logged("registry will change when no pull runs", count=2)
+        await other.until_logged("advertising", count=2)  # it has started again
+        await other.until_status(lambda status: status["cluster"]["leader"])
+        digest = new.add_random(MIB)
+        url = blob_url(other, digest).replace(NAME, "moved.test")
+        await http.download(url, digest=digest, headers={"Authorization": "Basic new"})
+    assert "Basic new" not in [each.headers.get("Authorization") for each in former.requests]
 
 
 async def test_a_change_of_the_settings_waits_for_a_download_in_a_tunnel(hosts: Hosts) -> None:
