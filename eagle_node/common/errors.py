@@ -61,11 +61,12 @@ class Denied(EagleError):
     def may_concern_sender(self) -> bool:
         """Whether another host may be served: the cause may be an address, a quota or a firewall.
 
+        Servers answer 400 to plain HTTP at a TLS port, and without a client certificate.
         A 401 with the code ``DENIED`` stands for the 403 of a token service.
         """
         if self.status == 401:
             return self.code == "DENIED"
-        return self.status not in (400, 404, 405, 406, 410, 416)
+        return self.status not in (404, 405, 406, 410, 416)
 
     def copy(self) -> Denied:
         """A copy without traceback, to be cached or raised again."""

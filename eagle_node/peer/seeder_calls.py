@@ -3,11 +3,12 @@
 **Order.** `SeederCalls.ask` asks the seeders of a document one after the other. Blobs have more
 kinds of sources, and `download.sources` orders those.
 
-**Refusals.** A 401 or 404 is about the client or the content, so it is final. A 403 or 429 may be
-about the seeder's address, quota or network. So the next seeder is asked, and at last the origin
-itself. If that refuses this node too, the seeders' refusals are final for a while, which doubles
-each time. A seeder that has failed where the origin then served another node is told so, with the
-next call. It cannot find that out by itself, and its role should move (`RegistryHealth.unusable`).
+**Refusals.** A 401 or 404 is about the client or the content, so it is final. A 400, 403 or 429 may
+be about the seeder's settings, address or quota. So the next seeder is asked, and at last the
+origin itself. If that refuses this node too, the seeders' refusals are final for a while, which
+doubles each time. A seeder that has failed where the origin then served another node is told so,
+with the next call. It cannot find that out by itself, and its role should move
+(`RegistryHealth.unusable`).
 
 **Limit.** `CallLimit` is the only limit of the work that this node gives to another one.
 """

@@ -127,7 +127,7 @@ class RegistryHealth:
         if status < 400:
             self._served_elsewhere.pop(registry, None)
             self._unusable.pop(registry, None)
-        elif status in (403, 451):
+        elif status in (400, 403, 451):
             self._record_unusable(registry, reason)
         if status < 500 and status != 429:
             self._failing.pop(registry, None)

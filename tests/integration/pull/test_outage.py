@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from aiohttp import web
 
 from eagle_node.common.tasks import background, run_to_end
 from tests.support import http
 from tests.support.faults import Fault, Link, link
 from tests.support.node import Node, cluster_key, eagle_node
-from tests.support.origin import NAME, Behaviour, Origin
+from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.pulls import blob_url, manifest_url, pull_blob, refusal
 from tests.support.registry import free_port
 from tests.support.scripted_image import ScriptedImage
@@ -229,4 +230,16 @@ async def test_a_seeder_that_excludes_a_registry_is_passed_over(tmp_path: Path) 
     async with scripted_site(tmp_path, *key) as site:
         only = ("--only-configured-registries", *key)
         seeder = await site.enter(eagle_node(tmp_path / "seeder", *only))
+        await ScriptedImage(site.registry, "latest").pull(await site.node("node", *seeder.pins))
+
+
+async def test_a_400_for_the_seeders_own_settings_is_not_final(tmp_path: Path) -> None:
+    """That is how servers answer without a client certificate, and to plain HTTP at a TLS port."""
+
+    async def refuse(_: web.Request) -> web.Response:
+        return web.Response(status=400)
+
+    key = cluster_key(tmp_path / "key")
+    async with scripted_site(tmp_path, *key) as site, scripted_origin(refuse) as refusing:
+        seeder = await site.enter(eagle_node(tmp_path / "seeder", *key, *refusing.flags))
         await ScriptedImage(site.registry, "latest").pull(await site.node("node", *seeder.pins))
