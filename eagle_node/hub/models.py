@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self
 
-from msgspec import Struct
+from msgspec import Struct, structs
 from yarl import URL
 
 from eagle_node.common import clock
@@ -337,14 +337,21 @@ class Models:
         return [each for each in blobs if each.digest in digests]
 
     async def select(
-        self, reference: HubReference, patterns: Sequence[str], client: HubClient, done: Selected
+        self,
+        reference: HubReference,
+        patterns: Sequence[str],
+        client: HubClient,
+        done: Selected,
+        *,
+        no_cache: bool = False,
     ) -> list[SelectedFile]:
         """The files that match, as `Tree.matching` says, but for empty ones. There is one.
 
         Each is added to ``done``, and one that is there costs no request. So a call after a 429
-        gets further, though the permissions of the call before have expired.
+        gets further, though the permissions of the call before have expired. With ``no_cache``
+        the hub itself says where a branch leads now.
         """
-        listed, tree = await self._list(reference, client)
+        listed, tree = await self._list(reference, client, no_cache=no_cache)
 
         async def select_file(path: str) -> SelectedFile | None:
             key = (listed.commit, path)
@@ -357,6 +364,8 @@ class Models:
         files = await map_concurrently(select_file, tree.matching(patterns), limit=_PARALLEL_FILES)
         if not (selected := [each for each in files if each is not None]):
             why = f"no file of {reference} matches {' '.join(patterns) or '*'}"
+            if files:
+                why += ", but for empty ones, which need no cache"
             raise Unavailable(why, remedy="correct the model's name, or the patterns of include")
         return selected
 
@@ -410,9 +419,14 @@ class Models:
             listing.is_slow = listing.stopwatch.elapsed_s > _HEAD_START_S
             listing.expires_at = monotonic() + ttl_s
 
-    async def _list(self, reference: HubReference, client: HubClient) -> tuple[_Listed, Tree]:
+    async def _list(
+        self, reference: HubReference, client: HubClient, *, no_cache: bool = False
+    ) -> tuple[_Listed, Tree]:
         query = partial(self._query, reference.repository, client=client, is_page=False)
-        about = await self._documents.get(query(reference.revision_path))
+        asked = query(reference.revision_path)
+        if no_cache and not reference.is_commit:
+            asked = structs.replace(asked, no_cache=True)
+        about = await self._documents.get(asked)
         revision = parse_revision(about.body)
         commit = self._note_name(reference, revision.sha)
         count = revision.file_count

@@ -174,9 +174,11 @@ class SeederClient:
 
     async def document(self, seeder: Address, query: DocumentQuery) -> Manifest:
         """Fetch a list, or a document of a hub, through a seeder."""
-        call = HubCall(registry=query.registry, prefix=query.prefix, path=query.path)
+        call = HubCall(
+            registry=query.registry, prefix=query.prefix, path=query.path, no_cache=query.no_cache
+        )
         if query.is_page:
-            call = PageCall(**asdict(call), body=query.body, no_cache=query.no_cache)
+            call = PageCall(**asdict(call), body=query.body)
         reply = await self._ask(seeder, call, query.credentials, ManifestReply)
         return Manifest(**asdict(reply), source="peers")
 

@@ -217,6 +217,8 @@ class HubCall(Call, frozen=True, kw_only=True):
     registry: RegistryName
     prefix: UrlPath = ""
     path: UrlPath
+    no_cache: bool = False
+    """Release 0.3.0 knows it only in a `PageCall`."""
 
 
 class PageCall(HubCall, frozen=True, kw_only=True):
@@ -225,7 +227,6 @@ class PageCall(HubCall, frozen=True, kw_only=True):
     PATH = "/v1/seeder/page"
     body: Annotated[bytes, Meta(max_length=MAX_QUESTION)] = b""
     """That of a read by POST."""
-    no_cache: bool = False
 
 
 class CheckCall(Call, frozen=True, kw_only=True):

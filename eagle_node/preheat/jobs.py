@@ -23,7 +23,7 @@ from eagle_node.api.events import wall_clock
 from eagle_node.api.schema import PreheatJob, PreheatRequest, PreheatTarget, decode
 from eagle_node.api.server import ApiError
 from eagle_node.common.dial import NamedBy
-from eagle_node.common.errors import EagleError, Unavailable, UsageError
+from eagle_node.common.errors import Denied, EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.threads import start_thread
@@ -437,7 +437,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         except EagleError as error:
             is_unwanted = options.is_notification and isinstance(error, NotRunnable)
             state = "cancelled" if is_unwanted else "failed"
-            await self._update(number, state=state, error=str(error))
+            await self._update(number, state=state, error=_error_text(self._jobs[number], error))
         except Exception as error:
             log.exception("preheat job %d has raised an exception", number)
             text = f"this node has raised {type(error).__name__}; see its log"
@@ -527,7 +527,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
         async def select() -> Sequence[SelectedFile]:
             self._note(job.id, waiting="")
-            return await self.models.select(parse_model(job.image), job.include, client, done)
+            model = parse_model(job.image)  # its branch may have been pushed a moment ago
+            return await self.models.select(model, job.include, client, done, no_cache=True)
 
         def note_wait(wait_s: float) -> None:
             log.info("preheat job %d waits %.0f s for the hub's quota", job.id, wait_s)
@@ -683,6 +684,13 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         """
         checksum = zlib.crc32(f"{job.created_at} {manifest}".encode())
         return f"{self.node().node_id}-{job.id}.{checksum:08x}"
+
+
+def _error_text(job: PreheatJob, error: EagleError) -> str:
+    """A hub's refusal does not say that a token is missing."""
+    if is_model(job.image) and isinstance(error, Denied) and error.status in (401, 403):
+        return f"{error}; check the model's name, and set HF_TOKEN to a token that may read it"
+    return str(error)
 
 
 def _first_blob(task: PreheatTask) -> BlobRef:

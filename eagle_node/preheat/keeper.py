@@ -284,7 +284,10 @@ class Keeper:
             if item.failure is None or text != item.failure.text:
                 log.warning("keep %s: %s; trying again", item.name, text)
             option = "token-file" if is_model(item.name) else "--preheat-docker-config"
-            remedy = pull_remedy(error, login_remedy=f"give the node a login ({option})")
+            login_remedy = f"give the node a login ({option})"
+            if item.entry.token_file is not None:
+                login_remedy = f"replace the token in {item.entry.token_file}"
+            remedy = pull_remedy(error, login_remedy=login_remedy)
             item.failure = PullFailure(text, remedy)
             if isinstance(error, NoSpace):
                 item.has_room = False

@@ -55,7 +55,7 @@ class DocumentQuery(Struct, frozen=True):
     body: bytes = b""
     """With a body the request is a POST."""
     no_cache: bool = False
-    """Whether a page is fetched again, also by a seeder."""
+    """Whether it is fetched again, also by a seeder."""
     stale_after_s: ClassVar[float] = math.inf
     """A stale answer replaces one that takes longer, even if the origin answers pings."""
 

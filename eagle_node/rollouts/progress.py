@@ -226,7 +226,7 @@ class _Image:
         if self.blobs.keys() <= self.subject.configs:  # no layer was read after it
             return self._first_error
         if any(each.trace.is_preheat_cancelled for each in blobs):
-            return "its preheat was cancelled"
+            return "its preheat was cancelled, or has failed"
         return "its client has aborted the pull" if self._is_aborted else ""
 
 

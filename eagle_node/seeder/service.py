@@ -118,9 +118,16 @@ class SeederService(Struct, frozen=True):
 
     async def _document(self, call: HubCall, caller: Caller) -> Replies:
         registry = caller.registry(call.registry)
-        query = DocumentQuery(registry, call.prefix, call.path, caller.credentials, is_page=False)
+        query = DocumentQuery(
+            registry,
+            call.prefix,
+            call.path,
+            caller.credentials,
+            is_page=False,
+            no_cache=call.no_cache,
+        )
         if isinstance(call, PageCall):
-            query = structs.replace(query, is_page=True, body=call.body, no_cache=call.no_cache)
+            query = structs.replace(query, is_page=True, body=call.body)
         yield _manifest_reply(await self.gateway_for(call.node_id).document(query), is_head=False)
 
     async def _check(self, call: CheckCall, caller: Caller) -> Replies:

@@ -44,7 +44,7 @@ async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Pa
         hub.repositories[MODEL].access = "gated"
         await until_value(lambda: seeder.tracker("/v1/nodes"), lambda nodes: len(nodes) == 2)
         patterns = ("--include", "*.safetensors", "--include", "*.json")
-        with pytest.raises(CommandFailed, match="is restricted"):
+        with pytest.raises(CommandFailed, match=r"is restricted.*set HF_TOKEN"):
             await command(seeder, "preheat", NAME, *patterns, token="")
         with pytest.raises(CommandFailed, match=r"no file of .* matches \*.pt"):
             await command(seeder, "preheat", NAME, "--include", "*.pt")
@@ -63,6 +63,16 @@ async def test_a_gated_model_is_preheated_listed_pinned_and_evicted(tmp_path: Pa
         await command(node, "images", NAME, "--unpin")
         assert "evicted, 6.3 MiB freed" in await command(node, "images", NAME, "--evict")
         assert TOKEN not in seeder.log() + node.log() + json.dumps(await seeder.api("/v1/preheat"))
+
+
+async def test_a_preheat_just_after_a_push_has_the_new_commit(tmp_path: Path) -> None:
+    async with mirrors(tmp_path, 2, "--tag-ttl=1h", *cluster_key(tmp_path / "key")) as here:
+        _, node = here.nodes
+        await command(node, "preheat", NAME)
+        pushed = here.hub.commit(MODEL, {"config.json": b"{}", "empty.txt": b""})
+        assert pushed in await command(node, "preheat", NAME, "--json")
+        with pytest.raises(CommandFailed, match="but for empty ones"):
+            await command(node, "preheat", NAME, "--include=empty.txt")
 
 
 async def test_get_writes_a_model_and_skips_what_is_there(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ async def test_a_host_whose_preheat_job_was_cancelled_is_not_done(tmp_path: Path
             await until_value(api.rollouts, lambda found: any(r.ended_s for r in found.rollouts))
             host = (await api.rollout("1")).hosts[0]
             (cached,) = (await api.images()).images
-    assert (host.state, host.error) == ("failed", "its preheat was cancelled")
+    assert (host.state, host.error) == ("failed", "its preheat was cancelled, or has failed")
     assert host.have_bytes == cached.have_bytes < image.size
 
 
