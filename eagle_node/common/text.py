@@ -84,10 +84,10 @@ def without_secrets(text: str) -> str:
 
     Linear, and quick for texts without any: every log line goes through it.
     """
-    if "@" in text or "%40" in text:
-        text = _USER_INFO.sub(rf"\1{MASK}@", _PASSWORD.sub(rf"\1{MASK}@", text))
     if "=" in text or "%3" in text:
         text = _PARAMETER.sub(rf"\1{MASK}", text)
+    if "@" in text or "%40" in text:
+        text = _USER_INFO.sub(rf"\1{MASK}@", _PASSWORD.sub(rf"\1{MASK}@", text))
     if "asic" in text or "earer" in text or "BASIC" in text or "BEARER" in text:
         text = _AUTHORIZATION.sub(rf"\1\2{MASK}", text)
     if "eagle1-" in text:

@@ -39,6 +39,7 @@ SECRET = "marked-s3cret"
         "https://user@example.org:{}/x@host/x",
         "user@example.org:{}@host:3128",
         "https://user:at@then/{}@host/x",
+        "https://user:password@host/?token=a@{}",
         "CONNECT user:{}@host:443",
         "CONNECT user:12345/{}@host:443",
         "'user:{}@host:7946' is no join target",
