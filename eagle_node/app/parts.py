@@ -37,7 +37,7 @@ from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.common.wire import FIRST
 from eagle_node.config.config import Config
-from eagle_node.config.shared import mark_as_of_former_key
+from eagle_node.config.shared import note_former_key
 from eagle_node.config.values import MIRROR_ADDRESS, Role
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
@@ -234,6 +234,7 @@ class Parts:
                 identity=self.identity,
                 trust=self.trust,
                 health=self.health,
+                url_checksum=self.registry.endpoints.url_checksum,
             )
         )
         self.forwarding = CredentialForwarding(
@@ -356,9 +357,9 @@ class Parts:
             self.registry.forget_sizes,
         ):
             self.key_removal.subscribe(forget)
-        if await self.key_removal.has_only_new_keys():
+        if former := await self.key_removal.former_key():
             with suppress(OSError):  # a node also starts on a full disk
-                await asyncio.to_thread(mark_as_of_former_key, self.config.data_dir)
+                await asyncio.to_thread(note_former_key, self.config.data_dir, former)
         await self.key_removal.start()
 
     async def _join_hosts(self) -> Set[str]:

@@ -6,6 +6,7 @@ they lack the MAC of a present cluster key.
 
 Of two revisions with the same version, the one in the store stays: its command may have reported
 success already. Each write is a compare-and-swap, because a node may not have heard of that one.
+The store's also stays beside a copy with another `SharedSettings.former_key`.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class SettingsSync:
             if (state := self._cluster.state) is not None:
                 self._read_store(state.settings, self._key_file.keys)
             await self._adopt_latest()
-            if self.stored.rank >= self.own.rank:
+            if not self.own.is_ahead_of(self.stored):
                 self._publish_at = math.inf
             elif state is not None and state.is_available:
                 await self._publish_when_due()
@@ -115,7 +116,7 @@ class SettingsSync:
         self._entries = dict(entries)
         self._keys = keys
         self.stored = self.verify(entries)
-        if self.stored.rank >= self._latest.rank:
+        if not self._latest.is_ahead_of(self.stored):
             self._latest = self.stored
 
     async def _read_copy(self) -> None:
@@ -144,7 +145,7 @@ class SettingsSync:
     async def _adopt_latest(self) -> None:
         """It also replaces a copy of the same version, which is damaged or has come second."""
         latest = self._latest
-        if not latest.version or latest.rank < self.own.rank or latest == self.own:
+        if not latest.version or self.own.is_ahead_of(latest) or latest == self.own:
             self._write_error = ""
             return
         await self._stop_if_replaced()

@@ -1,6 +1,6 @@
 """The settings that all hosts of a cluster share, and their two forms.
 
-They are one document with a revision; the higher rank wins. Each node has a copy in its data
+They are one document with a revision; the higher version wins. Each node has a copy in its data
 directory, and reads it at its start like a configuration file. The copies meet in the lease store
 (`app.shared_settings`), whose values are short, so there the document is cut into chunks.
 """
@@ -67,9 +67,9 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
     """Whether the operator has chosen Docker's HTTPS proxy for them."""
     removed: tuple[str, ...] = ()
     """The ids of the latest nodes that have left for good, or were removed."""
-    is_of_former_key: bool = False
-    """Whether its node has since started with only new keys, so that it may be another cluster's.
-    It still counts if there is no other, as when all hosts get a new key at once."""
+    former_key: Annotated[str, Meta(max_length=64)] = ""
+    """The id of the key that a node with this document had before it last started with only new
+    keys. Copies that differ in it may be from different clusters."""
 
     def __post_init__(self) -> None:
         if self.version > time.time() + _MAX_AHEAD:
@@ -77,10 +77,10 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
         for name in self.registries:  # root makes paths of them
             parse_registry_name(name)
 
-    @property
-    def rank(self) -> tuple[bool, int]:
-        """Of two copies, the one with the higher rank wins."""
-        return self.version > 0 and not self.is_of_former_key, self.version
+    def is_ahead_of(self, other: SharedSettings) -> bool:
+        """Whether this is a later version of ``other``, or that has no settings."""
+        is_comparable = self.former_key == other.former_key or not other.version
+        return is_comparable and self.version > other.version
 
     @property
     def revision(self) -> str:
@@ -98,9 +98,7 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
         new = replace(new, certificates=used, removed=new.removed[-_MAX_REMOVED:])
         if new == self:
             return self
-        new = replace(
-            new, version=self.version + 1, writer=secrets.token_hex(4), is_of_former_key=False
-        )
+        new = replace(new, version=self.version + 1, writer=secrets.token_hex(4))
         if len(new.chunks()) > _MAX_CHUNKS:
             raise UsageError(
                 f"the cluster's settings would exceed {_MAX_CHUNKS * _CHUNK_LENGTH} bytes; unset "
@@ -207,10 +205,10 @@ def write_settings(data_dir: Path, settings: SharedSettings) -> None:
             )
 
 
-def mark_as_of_former_key(data_dir: Path) -> None:
-    """Set `SharedSettings.is_of_former_key` in a node's copy, if it has one. Raises `OSError`."""
+def note_former_key(data_dir: Path, key_id: str) -> None:
+    """Set `SharedSettings.former_key` in a node's copy, if it has one. Raises `OSError`."""
     if (settings := read_settings(data_dir)).version:
-        write_settings(data_dir, replace(settings, is_of_former_key=True))
+        write_settings(data_dir, replace(settings, former_key=key_id[:64]))
 
 
 def settings_files(data_dir: Path) -> list[Path]:

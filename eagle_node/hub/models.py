@@ -349,7 +349,7 @@ class Models:
 
         Each is added to ``done``, and one that is there costs no request. So a call after a 429
         gets further, though the permissions of the call before have expired. With ``no_cache``
-        the hub itself says where a branch leads now.
+        the hub is asked where a branch leads; in an outage its last answer counts.
         """
         listed, tree = await self._list(reference, client, no_cache=no_cache)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from typing import Self
 
@@ -119,7 +119,9 @@ class SeederClient:
         identity: NodeIdentity | None = None,
         trust: Trust = Trust.CONFIGURED,
         health: PeerHealth | None = None,
+        url_checksum: Callable[[str], int | None] = lambda _: None,
     ) -> None:
+        self._url_checksum = url_checksum
         self._node_id = node_id
         self.trust = trust
         self._identity = identity
@@ -227,6 +229,7 @@ class SeederClient:
             node_id=self._node_id,
             authorization=authorization_of(credentials).encode("utf-8", "surrogateescape"),
             served_elsewhere=self.refusals.take_reports(node),
+            url_checksum=self._url_checksum(call.origin),
         )
         with self._translated(node):
             async with self.health.timeout(node):

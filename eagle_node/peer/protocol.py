@@ -139,6 +139,8 @@ class Call(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The client's ``Authorization`` header. Without it the client is anonymous."""
     served_elsewhere: Annotated[tuple[RegistryName, ...], Meta(max_length=MAX_REPORTED)] = ()
     """Registries that have served the caller after this seeder had failed (`Refusals`)."""
+    url_checksum: int | None = None
+    """The caller's `Endpoints.url_checksum` of `origin`. Release 0.3.0 does not send it."""
 
     @property
     def origin(self) -> str:

@@ -180,7 +180,7 @@ class CallServer(Struct, frozen=True):
                 call = await _read_call(request, kind)
                 note({"eagle.request_id": request_id.get(), "eagle.node": call.node_id})
                 self._follow_origin(call, response)
-                self._require_current_url(call.origin)
+                self._require_current_url(call)
                 async with aclosing(answer(call, self._caller(request, call))) as replies:
                     async for reply in replies:
                         await response.write(reply)
@@ -204,11 +204,17 @@ class CallServer(Struct, frozen=True):
             for registry in call.served_elsewhere:
                 client.health.reported_served_elsewhere(registry)
 
-    def _require_current_url(self, registry: str) -> None:
-        """The caller's client may have a password that is only for the registry's new server."""
-        client = self.registry_client
-        if registry and client is not None and client.endpoints.is_moving(registry):
-            raise Unavailable(f"it has not yet applied the new URL of {registry}")
+    def _require_current_url(self, call: Call) -> None:
+        """The caller's client may have a password that is only for the registry's new server.
+
+        Another URL alone is no fault: each site may have its own way to one registry.
+        """
+        if self.registry_client is None or call.url_checksum is None:
+            return
+        endpoints = self.registry_client.endpoints
+        is_other = call.url_checksum != endpoints.url_checksum(call.origin)
+        if is_other and endpoints.is_moving(call.origin):
+            raise Unavailable(f"it has not yet applied the new URL of {call.origin}")
 
     def _caller(self, request: web.Request, call: Call) -> Caller:
         if (address := peer_address(request.get_extra_info("peername"))) is None:

@@ -15,6 +15,7 @@ import ipaddress
 import logging
 import re
 import socket
+import zlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -128,13 +129,14 @@ class Endpoints:
         self._names: dict[str, list[str]] = {}
         """The names of the configured registries, by base URL."""
         for each in self.configured.values():
-            base_url = self.base_url(each.name)
+            base_url = self._base_url(each.name)
             self._names.setdefault(base_url, []).append(each.name)
             with suppress(BadName):
                 own = parse_registry(authority_of(each.base))
-                if self.base_url(own) == base_url:
+                if self._base_url(own) == base_url:
                     self._names[base_url].append(own)
         self.aliases = lru_cache(1024)(self._aliases)
+        self.url_checksum = lru_cache(1024)(self._url_checksum)
         self._proxy = cache(self._parse_proxy)
         self._next = self
 
@@ -142,9 +144,13 @@ class Endpoints:
         """The node will start again with ``config`` when it is idle."""
         self._next = Endpoints(config)
 
+    def _url_checksum(self, registry: str) -> int:
+        """It tells another node whether both have the same URL for ``registry``."""
+        return zlib.crc32(self._base_url(registry).encode(errors="replace"))
+
     def is_moving(self, registry: str) -> bool:
         """Whether ``registry`` will then have another URL. Other nodes may use that one already."""
-        return self._next is not self and self._next.base_url(registry) != self.base_url(registry)
+        return self._next.url_checksum(registry) != self.url_checksum(registry)
 
     def allows(self, registry: str) -> bool:
         """Whether ``--only-configured-registries`` lets this node ask ``registry``."""
@@ -158,14 +164,14 @@ class Endpoints:
             why = f"registry {registry} is not configured on this node (--registry {registry}=URL)"
             remedy = "correct the image's name, or add its registry with --registry"
             raise NotConfigured(why, status=404, code="NAME_UNKNOWN", remedy=remedy)
-        return RegistryEndpoint(name=registry, base=URL(self.base_url(registry)))
+        return RegistryEndpoint(name=registry, base=URL(self._base_url(registry)))
 
     def mirrors_of(self, registry: str) -> list[RegistryEndpoint]:
         """The servers to ask before ``registry``, in order."""
         if is_host_local(registry) and registry not in self.configured:
             return []  # no other host knows that registry
         mirrors = map(self._mirrors.__getitem__, self._table_of(registry).mirror)
-        return [each for each in mirrors if str(each.base).rstrip("/") != self.base_url(registry)]
+        return [each for each in mirrors if str(each.base).rstrip("/") != self._base_url(registry)]
 
     def serves(self, repository: Repository) -> bool:
         """Whether the rules let this node serve ``repository``, or leave it to the client."""
@@ -214,10 +220,9 @@ class Endpoints:
 
     def _aliases(self, registry: str) -> tuple[str, ...]:
         """All registry names with the same base URL, starting with ``registry``."""
-        return tuple(dict.fromkeys((registry, *self._names.get(self.base_url(registry), ()))))
+        return tuple(dict.fromkeys((registry, *self._names.get(self._base_url(registry), ()))))
 
-    def base_url(self, registry: str) -> str:
-        """Without a final slash; also for a registry that this node does not allow."""
+    def _base_url(self, registry: str) -> str:
         if (known := self.configured.get(registry)) is not None:
             return str(known.base).rstrip("/")
         return default_registry_url(registry)

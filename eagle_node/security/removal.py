@@ -55,10 +55,11 @@ class KeyRemoval:
         """
         self._subscribers.append(forget)
 
-    async def has_only_new_keys(self) -> bool:
-        """Before `start`: whether the node has keys, but none of those with which it last ran."""
+    async def former_key(self) -> str:
+        """Before `start`: a key id of the last run, if the node has only other keys; or empty."""
         recorded = await asyncio.to_thread(_read_ids, self._path)
-        return bool(recorded and self._accepted) and recorded.isdisjoint(self._accepted)
+        has_only_others = bool(self._accepted) and recorded.isdisjoint(self._accepted)
+        return min(recorded, default="") if has_only_others else ""
 
     async def start(self) -> None:
         """Follow the changes since the node last ran. The node must not serve before this."""

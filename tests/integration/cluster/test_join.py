@@ -435,8 +435,11 @@ async def test_the_settings_outlast_a_new_key_on_all_hosts(hosts: Hosts) -> None
     await outdated.until_status(lambda status: status["cluster"]["settings"])
     await current.start()
     await until(lambda: read_settings(data).options == {"cache-size": "3GB"})
-    await hosts.run("b", "config", "set", "--cluster", "tag-ttl", "7")
-    assert not read_settings(data).is_of_former_key
+    await outdated.terminate()  # and comes back with another cluster's copy
+    write_settings(data, SharedSettings(version=9, options={"cache-size": "9GB"}))
+    (data / "key-ids.txt").write_text("0123abcd\n")
+    await outdated.start()
+    await until(lambda: read_settings(data).options == {"cache-size": "3GB"}, timeout=90)
 
 
 async def test_a_node_that_is_restarted_late_brings_no_former_member(hosts: Hosts) -> None:
@@ -906,6 +909,7 @@ async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts
     await until_converged(seeder)
     await hosts.run("b", "join", *await hosts.invitation("a"))
     other = await hosts.start("b", "--exclude-role=seeder")
+    key = ("--cluster-key-file", str(hosts.key_file("a")))
     async with scripted_origin() as new, background(pull_blob(seeder, slow), name="slow pull"):
         await until(lambda: former.sent(slow))
         await hosts.run("a", "config", "set", "--cluster", "registry", f"moved.test={new.url}")
@@ -915,6 +919,11 @@ async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts
         digest = new.add_random(MIB)
         url = blob_url(other, digest).replace(NAME, "moved.test")
         await http.download(url, digest=digest, headers={"Authorization": "Basic new"})
+        cached = former.add_random(MIB, seed="for the same URL")
+        same = await hosts.site.node("c", *seeder.pins, *key, f"--registry=moved.test={former.url}")
+        for node in (seeder, same):
+            await http.download(blob_url(node, cached).replace(NAME, "moved.test"), digest=cached)
+        assert former.sent(cached) == MIB
     assert "Basic new" not in [each.headers.get("Authorization") for each in former.requests]
 
 
