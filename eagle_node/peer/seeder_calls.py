@@ -227,7 +227,7 @@ class Refusals:
                 self._reports[seeder] = reports
 
     def forget(self) -> None:
-        """No 403 or 429 of a seeder is final until the origin has confirmed it again."""
+        """No 400, 403 or 429 of a seeder is final until the origin has confirmed it again."""
         self._confirmed.clear()
 
     def take_reports(self, seeder: Address) -> tuple[str, ...]:

@@ -213,7 +213,7 @@ class CallServer(Struct, frozen=True):
             return
         endpoints = self.registry_client.endpoints
         is_other = call.url_checksum != endpoints.url_checksum(call.origin)
-        if is_other and endpoints.is_moving(call.origin):
+        if is_other and endpoints.has_new_url(call.origin):
             raise Unavailable(f"it has not yet applied the new URL of {call.origin}")
 
     def _caller(self, request: web.Request, call: Call) -> Caller:

@@ -46,6 +46,7 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.registry.files import FileRef, Sha256GitBlob
+from eagle_node.registry.health import pull_remedy
 from eagle_node.registry.images import (
     NotRunnable,
     parse_image,
@@ -689,7 +690,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 def _error_text(job: PreheatJob, error: EagleError) -> str:
     """A hub's refusal does not say that a token is missing."""
     if is_model(job.image) and isinstance(error, Denied) and error.status in (401, 403):
-        return f"{error}; check the model's name, and set HF_TOKEN to a token that may read it"
+        remedy = pull_remedy(error, login_remedy="set HF_TOKEN to a token that may read it")
+        return f"{error}; {remedy}"
     return str(error)
 
 

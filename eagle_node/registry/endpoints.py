@@ -148,8 +148,8 @@ class Endpoints:
         """It tells another node whether both have the same URL for ``registry``."""
         return zlib.crc32(self._base_url(registry).encode(errors="replace"))
 
-    def is_moving(self, registry: str) -> bool:
-        """Whether ``registry`` will then have another URL. Other nodes may use that one already."""
+    def has_new_url(self, registry: str) -> bool:
+        """Whether ``registry`` has another URL in `note_next`. Other nodes may use it already."""
         return self._next.url_checksum(registry) != self.url_checksum(registry)
 
     def allows(self, registry: str) -> bool:

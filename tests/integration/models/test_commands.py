@@ -75,6 +75,15 @@ async def test_a_preheat_just_after_a_push_has_the_new_commit(tmp_path: Path) ->
             await command(node, "preheat", NAME, "--include=empty.txt")
 
 
+async def test_keep_names_the_file_of_a_refused_token(tmp_path: Path) -> None:
+    token = write(tmp_path / "token", "hf_revoked")
+    config = write(tmp_path / "keep.toml", f'[[keep]]\nname = "{NAME}"\ntoken-file = "{token}"\n')
+    async with mirrors(tmp_path, 1, *cluster_key(tmp_path / "key")) as here:
+        here.hub.repositories[MODEL].access = "gated"
+        node = await here.add("keeper", f"--config={config}")
+        await node.until_status(lambda status: f"the token in {token}" in str(status["problems"]))
+
+
 async def test_get_writes_a_model_and_skips_what_is_there(tmp_path: Path) -> None:
     out = tmp_path / "model"
     async with mirrors(tmp_path, 1) as here:
