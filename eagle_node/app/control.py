@@ -149,6 +149,7 @@ class NodeControl:
             rack=parts.config.rack,
             name=parts.config.name,
             key_id=parts.key_file.keys.key_id() if parts.key_file else "",
+            default_registry=parts.config.default_registry,
         )
         stores = parts.external_files.statuses() if parts.external_files else []
         return schema.Status(

@@ -15,7 +15,7 @@ from msgspec import to_builtins
 
 from eagle_node.api.client import ApiClient, ApiRefused, labels, with_id
 from eagle_node.api.schema import ImageStatus, ImportStatus, PreheatJob, PreheatTarget
-from eagle_node.cli.node_api import api_client, config_or_defaults
+from eagle_node.cli.node_api import api_client
 from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
@@ -167,13 +167,14 @@ async def _start(arguments: argparse.Namespace) -> Exit:
     async with api_client(arguments) as api:
         names = labels((await api.members()).members)
         nodes = with_id(arguments.nodes, names)
+        image, login = await _name_and_login(api, arguments.image)
         request = api.preheat(
-            arguments.image,
+            image,
             nodes=nodes,
             platform=arguments.platform,
             include=arguments.include or (),
             token=_token_for(arguments.image),
-            login=await _login_for(arguments),
+            login=login,
         )
         job = await accepted(request)
         try:
@@ -193,18 +194,22 @@ def _token_for(name: str) -> str:
     return hub_token() if is_model(name) else ""
 
 
-async def _login_for(arguments: argparse.Namespace) -> str:
-    """The caller's login for the image's registry. The node reports a malformed name."""
+async def _name_and_login(api: ApiClient, name: str) -> tuple[str, str]:
+    """The image's full name, and the caller's login for its registry.
+
+    The node gets no short name with a login: it might complete it with another registry.
+    It reports a malformed name.
+    """
     from eagle_node.registry.credentials import login_of_caller
     from eagle_node.registry.images import parse_image
 
-    if is_model(arguments.image):
-        return ""
-    default = config_or_defaults(arguments).default_registry
+    if is_model(name):
+        return name, ""
+    default = (await api.status()).node.default_registry
     with suppress(EagleError):
-        registry = parse_image(arguments.image, default_registry=default).registry
-        return await login_of_caller(registry, os.environ)
-    return ""
+        image = parse_image(name, default_registry=default)
+        return str(image), await login_of_caller(image.registry, os.environ)
+    return name, ""
 
 
 async def _follow(
@@ -264,7 +269,7 @@ def _print_job(job: PreheatJob, names: Mapping[str, str], *, as_json: bool) -> N
     if job.targets:
         line += f", on {_done(job)} nodes ({format_size(job.size_bytes)})"
     print(f"{line}: {job.error}" if job.error else line)
-    if re.search(r"\b401\b", job.error) and not is_model(job.image):
+    if re.search(r"\b401\b|\b404 for manifest\b", job.error) and not is_model(job.image):
         print(f"check the name, and log in: docker login {job.image.partition('/')[0]}")
     if job.state not in _ENDED:
         print("the job continues; to see its progress: eagle-node preheat --list")

@@ -7,6 +7,7 @@ import json
 import shutil
 import signal
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -131,6 +132,19 @@ async def test_preheat_and_get_use_the_callers_login(tmp_path: Path, image: Imag
             accept = {"Accept": MANIFEST_TYPE}
             assert (await http.get(url, headers=accept)).status in (401, 502)
             await http.download(url, headers=accept | {"Authorization": USER.header})
+
+
+@pytest.mark.parametrize("registry", [NAME, "docker.io"])
+async def test_a_short_name_gets_only_the_login_for_the_nodes_default_registry(
+    tmp_path: Path, image: Image, registry: str
+) -> None:
+    """The command cannot read the flags of the node."""
+    login = {"auths": {registry: {"username": USER.user, "password": USER.password}}}
+    logged_in = {"DOCKER_CONFIG": str(write(tmp_path / "me/config.json", json.dumps(login)).parent)}
+    async with site(tmp_path, image=image, auth=USER) as here:
+        node = await here.node("a", f"--default-registry={NAME}")
+        with nullcontext() if registry == NAME else pytest.raises(CommandFailed, match="401"):
+            await run(command(node, REPOSITORY), env=logged_in)
 
 
 async def test_a_job_resumes_after_a_crash_of_its_node(here: Site[Registry], image: Image) -> None:
