@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -22,7 +23,7 @@ from tests.support.etcd import etcd
 from tests.support.faults import Fault, link
 from tests.support.images import files_image, push
 from tests.support.netns import network
-from tests.support.node import DEFAULT_PORT, cluster_key
+from tests.support.node import DEFAULT_PORT, EAGLE_NODE, cluster_key
 from tests.support.postgres import postgres
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, pull_blob, pull_image, traffic
@@ -179,6 +180,59 @@ find /etc -mindepth 1
 
 @pytest.mark.parametrize("disk", ["", "/var/lib/eagle-node", "/var/lib/eagle-node/cache"])
 async def test_a_purge_leaves_only_the_mount_point_of_a_disk(disk: str) -> None:
-    script = ("sh", "-ec", PURGE, "sh", str(DEBIAN / "postrm"), disk)
-    done = await run(["unshare", "--mount", "--propagation", "private", *script])
-    assert done.stdout.strip() == disk
+    assert await _with_own_mounts(PURGE, DEBIAN / "postrm", disk) == disk
+
+
+async def _with_own_mounts(script: str, *arguments: object) -> str:
+    shell = ("sh", "-ec", script, "sh", *map(str, arguments))
+    return (await run(["unshare", "--mount", "--propagation", "private", *shell])).stdout.strip()
+
+
+PURGE_WITH_FILE = """
+for directory in /etc /run /var/lib /var/cache; do mount -t tmpfs tests $directory; done
+mkdir -p /etc/eagle-node/keys /etc/eagle-node/conf.d
+echo 'eagle-node:x:900:900::/:/bin/false' >/etc/passwd
+echo 'data-dir = "/var/lib/eagle-node"' >/etc/eagle-node/config.toml
+touch /etc/eagle-node/keys/cluster.key
+echo "$3" >"/etc/eagle-node/$2"
+sh "$1" purge
+find /etc -type f
+cat /etc/passwd
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "kept"),
+    [
+        ("keys/client.key", "mine", "/etc/eagle-node/keys/client.key"),
+        ("conf.d/10-init.toml", 'data-dir = "/srv/eagle-node"', '"/srv/eagle-node" is kept'),
+    ],
+)
+async def test_a_purge_keeps_the_user_with_other_files(name: str, content: str, kept: str) -> None:
+    """The next system user would get its id."""
+    output = await _with_own_mounts(PURGE_WITH_FILE, DEBIAN / "postrm", name, content)
+    assert kept in output
+    assert "cluster.key" not in output
+    assert "and then run: deluser eagle-node" in output
+    assert "eagle-node:x:900" in output
+
+
+REMOVAL = """
+for directory in /etc /run; do mount -t tmpfs tests $directory; done
+mkdir -p /etc/eagle-node/mirror /run/bin
+printf '#!/bin/sh\\nexec %s "$@"\\n' "$3" >/run/bin/eagle-node
+chmod +x /run/bin/eagle-node
+export PATH="/run/bin:$PATH"
+echo damaged >/etc/eagle-node/mirror/record.json
+sh "$1" "$2" 2>&1 || echo refused
+rm /etc/eagle-node/mirror/record.json
+sh "$1" "$2" >/dev/null && echo removed
+"""
+
+
+@pytest.mark.parametrize(("script", "argument"), [("debian/prerm", "remove"), ("rpm/preun", "0")])
+async def test_a_package_stays_until_the_runtimes_are_restored(script: str, argument: str) -> None:
+    program = shlex.join(EAGLE_NODE)
+    output = await _with_own_mounts(REMOVAL, DEBIAN.parent / script, argument, program)
+    assert "is not a record of this version" in output
+    assert output.endswith("and delete it.\nrefused\nremoved")
