@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -44,6 +45,8 @@ _WEIGHT = 0.3
 """Of the newest sample in a download's rate."""
 _SMOOTH_S = 3.0
 """Time constant of the moving average of a peer's rate."""
+_BUILD_CACHE = re.compile(r"[^@]+:[0-9a-f]{64}")
+"""With ``--cache-from``, buildah 1.43 asks for the hash of each step as a tag."""
 PEER_TTL_S = 2.5
 """How long a peer is listed after its last byte."""
 _FAILURE_TTL_S = 600.0
@@ -376,8 +379,8 @@ class PullReports:
             self.forget_failure(pull.image)
 
     def note_failure(self, image: str, failure: PullFailure) -> None:
-        """The image cannot be pulled. A tag of signatures is no image."""
-        if not is_attachment(image):
+        """The image cannot be pulled. Clients ask for signatures and build caches on a guess."""
+        if not (is_attachment(image) or _BUILD_CACHE.fullmatch(image)):
             text = f"image {image} cannot be pulled: {failure.text}"
             self._failed[image] = warning(f"image {image}", text, failure.remedy)
 

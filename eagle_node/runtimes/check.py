@@ -360,7 +360,8 @@ class _RuntimeCheck:
                 why = f"{runtime} still uses the former port"
         except NotRunning as failure:
             text = f"not tested with a pull: {failure}"
-            return warning(runtime, text, f"start {runtime} and run this again")
+            remedy = failure.remedy or f"start {runtime}"
+            return warning(runtime, text, f"{remedy} and run this again")
         except PullFailed as failure:
             if _REJECTED in str(failure):
                 text = f"not tested with a pull: its policy.json rejects {registry}/{REPOSITORY}"
@@ -371,7 +372,7 @@ class _RuntimeCheck:
             text = f"{images} are not pulled through the HTTPS proxy at {url}: {why}"
             remedy = f"{self._install} --https-proxy --registry {registry}; {RESTARTS[runtime]}"
             return error(runtime, text, remedy)
-        remedy = "look for another table of this registry: mirror show"
+        remedy = f"look for another table of this registry (mirror show), or {unmanaged.SEE_DOCS}"
         if runtime in ACTIVATIONS:
             remedy = str(ACTIVATIONS[runtime])
         if self._containerd and runtime in self._plan.activations:

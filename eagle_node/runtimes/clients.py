@@ -47,7 +47,7 @@ class PullFailed(EagleError):
 
 
 class NotRunning(EagleError):
-    """The runtime or node does not run, or its program is not installed."""
+    """The runtime or node does not run, or its program is not installed or does not work."""
 
 
 def socket_of(runtime: Runtime, environment: Mapping[str, str]) -> Path:
@@ -254,13 +254,18 @@ async def podman_images() -> list[str]:
 async def podman_pull(reference: str) -> str:
     """Pull and remove an image. Returns the program that was used: podman or skopeo."""
     if shutil.which("podman"):
+        try:
+            await podman_images()
+        except PullFailed as failure:
+            text = f"podman does not work for this user: {failure}"
+            raise NotRunning(text, remedy="repair podman") from failure
         await _run("podman", "pull", "--quiet", reference)
         await _run("podman", "rmi", reference)
         return "podman"
     if shutil.which("skopeo"):
         await _run("skopeo", "inspect", "--config", f"docker://{reference}")
         return "skopeo"
-    raise NotRunning("there is neither podman nor skopeo to pull with")
+    raise NotRunning("there is neither podman nor skopeo to pull with", remedy="install skopeo")
 
 
 async def build_from(socket: Path, reference: str) -> None:

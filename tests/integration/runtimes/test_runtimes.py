@@ -186,6 +186,9 @@ async def test_podman_and_skopeo_use_the_node_and_fall_back(
     await machine.mirror("install", *flags)
     output = await machine.mirror("check", *flags)
     assert f"images of {NAME} are pulled through the node (podman)" in output
+    machine.env["CONTAINERS_STORAGE_CONF"] += ".missing"
+    assert "podman does not work for this user" in await machine.mirror("check", *flags)
+    machine.env["CONTAINERS_STORAGE_CONF"] = str(machine.directory / "storage.conf")
     await machine.run("podman", "pull", "--quiet", f"{APP}:0")
     await assert_mirrored(images[0], node, here.registry)
     assert await machine.skopeo_digest(f"{APP}:1") == images[1].digest

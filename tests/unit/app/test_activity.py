@@ -78,7 +78,11 @@ def test_an_image_that_is_not_shared_is_logged_once_and_reported_until_that_expi
     assert not reports.not_shared()
 
 
-def test_missing_signatures_are_not_reported() -> None:
+@pytest.mark.parametrize(
+    ("reference", "count"), [(":sha256-{}.sig", 0), (":{}", 0), ("@sha256:{}", 1), (":v{}", 1)]
+)
+def test_missing_signatures_and_build_caches_are_not_reported(reference: str, count: int) -> None:
     reports = PullReports(EventLog())
-    reports.note_failure(f"r/a:sha256-{'a' * 64}.sig", PullFailure("404", "correct its name"))
-    assert reports.failed() == []
+    image = "r/a" + reference.format("a" * 64)
+    reports.note_failure(image, PullFailure("404", "correct its name"))
+    assert len(reports.failed()) == count
