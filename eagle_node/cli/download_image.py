@@ -31,7 +31,7 @@ from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavail
 from eagle_node.common.files import exists, is_regular_file, locked_directory, write_atomically
 from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import map_concurrently, monotonic
-from eagle_node.common.text import format_size
+from eagle_node.common.text import format_size, printable
 from eagle_node.common.values import (
     Digest,
     digest_hex,
@@ -103,10 +103,8 @@ class ProgressBars(progress.Progress):
     @contextmanager
     def bar(self, name: str, size: int | None) -> Iterator[Advance]:
         """A bar for one blob, while the block lasts."""
-        label = (
-            short_digest(Digest(name)) if name.startswith("sha256:") else escape(name[-_MAX_LABEL:])
-        )
-        task = self.add_task(label, total=size, sources="")
+        label = short_digest(Digest(name)) if name.startswith("sha256:") else name[-_MAX_LABEL:]
+        task = self.add_task(escape(printable(label)), total=size, sources="")
 
         def advance(count: int) -> None:
             self.advance(task, count)

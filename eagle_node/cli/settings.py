@@ -277,7 +277,7 @@ def _shown(option: Option, layers: Sequence[Layer]) -> _Shown:
         value = _merged_entries(name, deciding)
     others = [each for each in layers if name in each.values and each not in deciding]
     return _Shown(
-        _masked(value),
+        _masked(value, name),
         [each.place_of(name) for each in deciding],
         [each.place_of(name) for each in others],
     )
@@ -294,12 +294,16 @@ def _merged_entries(name: str, layers: Sequence[Layer]) -> list[Any]:
     return merged
 
 
-def _masked(value: Any) -> Any:
+def _masked(value: Any, key: str = "") -> Any:
+    """A proxy's URL may lack its scheme, and have a token as the user: ``TOKEN@host``."""
     if isinstance(value, dict):
-        return {key: _masked(each) for key, each in value.items()}
+        return {name: _masked(each, name) for name, each in value.items()}
     if isinstance(value, list):
         return list(map(_masked, value))
-    return value_without_secrets(value) if isinstance(value, str) else value
+    if not isinstance(value, str):
+        return value
+    scheme = "http://" if key.endswith("proxy") and "://" not in value else ""
+    return value_without_secrets(scheme + value).removeprefix(scheme)
 
 
 def _has_secrets(toml: str) -> bool:
@@ -650,7 +654,7 @@ def _print_result(
     layers = files.layers()
     for name, value in changes.items():
         if has_changed:
-            shown = "is not set" if value is None else f"= {toml_value(_masked(value))}"
+            shown = "is not set" if value is None else f"= {toml_value(_masked(value, name))}"
             print(f"{name} {shown}{' for all hosts' if source == CLUSTER else ''}")
         deciding = deciding_layers(layers, name)
         is_merged = value is not None and name in TABLE_OPTIONS

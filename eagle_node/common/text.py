@@ -20,12 +20,14 @@ _SECRET_NAMES = frozenset(
         *("private_token", "apikey", "api_key", "api-key", "password", "passwd", "pwd", "secret"),
         *("awsaccesskeyid", "googleaccessid", "ossaccesskeyid", "security-token"),
         *("client_secret", "identitytoken", "registrytoken", "credential", "credentials"),
+        *("secret_access_key", "aws_secret_access_key", "session_token", "aws_session_token"),
+        *("sas_key", "sas_token", "account_key"),
         *("sslpassword", "oauth_client_secret", "scram_client_key", "scram_server_key"),
         *("sv", "se", "sp", "sr", "st", "spr", "skoid", "sktid", "skt", "ske", "sks", "skv"),
     }
 )
 """Names of query parameters that hold secrets, or change with them: of the signed URLs of S3,
-CloudFront, GCS, Azure and OSS, of libpq, and of tokens as servers commonly call them."""
+CloudFront, GCS, Azure and OSS, of libpq and obstore, and of common tokens."""
 _END = r"""\s'"<>"""
 """What ends a URL in a sentence."""
 _MODEL = r"(?<=\bhf://)(?!hf_)"

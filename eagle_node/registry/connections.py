@@ -161,7 +161,8 @@ async def _exchange(
         if isinstance(error, h11.LocalProtocolError):  # its text may have the credentials
             raise HttpError("the request has a malformed header") from None
         if isinstance(error, h11.RemoteProtocolError):
-            raise HttpError(f"its response is not HTTP: {first_line(str(error))}") from error
+            reason = first_line(str(error)).partition(":")[0]  # the rest may echo the request
+            raise HttpError(f"its response is not HTTP: {reason}") from error
         raise
 
 

@@ -40,6 +40,11 @@ def parse_bucket_options(url: str) -> dict[str, Any]:
         raise UsageError(
             f"--blob-store {parts.scheme}://…@…: credentials come from the environment, not the URL"
         )
+    if ":" in parts.netloc:  # a port, or a password with a slash
+        raise UsageError(
+            f"--blob-store {parts.scheme}://…:…: a bucket's name has no colon; name a server as "
+            "?endpoint=URL, and give credentials in the environment"
+        )
     if not parts.netloc:
         raise UsageError(f"--blob-store names no bucket; write {parts.scheme}://BUCKET/PREFIX")
     if parts.scheme == "az" and not parts.path.removeprefix("/"):

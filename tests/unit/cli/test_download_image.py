@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from eagle_node.cli.download_image import Fetcher, blob_source, resolve_with_referrers
+from eagle_node.cli.download_image import Fetcher, ProgressBars, blob_source, resolve_with_referrers
 from eagle_node.common.errors import Denied
 from eagle_node.common.values import digest_of
 from eagle_node.registry.names import ImageReference, Repository, Tag
@@ -85,3 +85,8 @@ async def test_the_user_is_told_once_if_a_refusal_may_hide_referrers(
 async def test_a_refusal_of_referrers_that_exist_is_an_error(refused: str) -> None:
     with pytest.raises(Denied):
         await referrers_despite(refused)
+
+
+def test_a_bar_has_no_control_characters_of_a_files_name() -> None:
+    with ProgressBars(None, quiet=True) as bars, bars.bar("a\x1b[2Jb", 1):
+        assert bars.tasks[-1].description == "a\ufffd[2Jb"

@@ -115,6 +115,8 @@ def test_the_shown_text_means_the_same_in_another_directory(cli: Cli, file: Path
     [
         "https-proxy http://me:s3cret@proxy",
         "https-proxy http://me:s3cret's@proxy",
+        "http-proxy s3cret@proxy:3128",
+        "registry r.example proxy=s3cret@proxy",
         "lease-store etcd://me:<s3cret>@etcd:2379",
     ],
 )
@@ -141,6 +143,7 @@ def test_a_password_is_neither_shown_nor_open_to_other_users(
         ("set containerd-dedupe true", "needs containerd's content store"),
         ("set blob-store flie:///blobs", "did you mean file?"),
         ("set blob-store file://var/blobs", "names no directory"),
+        ("set blob-store s3://minio:9000/bucket", "name a server as"),
         ("set blob-store s3://bucket?endpoint=http://minio:9000", "add allow_http=true"),
         ("set vip 10.0.0.100/24@eht0", "no Ethernet interface eht0; it has "),
         ("set vip 10.0.0.100/24@lo", "no Ethernet interface lo"),
