@@ -377,6 +377,7 @@ async def start_preheating(parts: Parts, shared: SettingsSync | None) -> Preheat
         node_id=parts.own.node_id,
         tracker=parts.tracker,
         trust=parts.trust,
+        endpoints=parts.registry.endpoints,
         manager=parts.manager,
         manifests=ManifestCache(parts.authorizations, parts.manifests),
         models=parts.models,

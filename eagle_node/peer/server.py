@@ -205,15 +205,8 @@ class CallServer(Struct, frozen=True):
                 client.health.reported_served_elsewhere(registry)
 
     def _require_current_url(self, call: Call) -> None:
-        """The caller's client may have a password that is only for the registry's new server.
-
-        Another URL alone is no fault: each site may have its own way to one registry.
-        """
-        if self.registry_client is None or call.url_checksum is None:
-            return
-        endpoints = self.registry_client.endpoints
-        is_other = call.url_checksum != endpoints.url_checksum(call.origin)
-        if is_other and endpoints.has_new_url(call.origin):
+        client = self.registry_client
+        if client is not None and client.endpoints.is_outdated_for(call.origin, call.url_checksum):
             raise Unavailable(f"it has not yet applied the new URL of {call.origin}")
 
     def _caller(self, request: web.Request, call: Call) -> Caller:

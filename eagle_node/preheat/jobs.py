@@ -480,6 +480,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             task,
             targets=tuple(map(NodeId, hosts)),
             authorization=authorization,
+            url_checksum=self.registry_client.endpoints.url_checksum(task.registry),
             is_login_optional=await self._is_login_optional(task, options.credentials),
         )
 

@@ -34,6 +34,7 @@ from eagle_node.registry.credentials import (
     client_credentials,
     forwarded_credentials,
 )
+from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import FileRef, GitBlob
 from eagle_node.registry.images import BlobDescriptor, ManifestContent, resolve_as_runtime
 from eagle_node.registry.manifests import ManifestCache
@@ -90,6 +91,7 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     tracker: TrackerClient
     trust: Trust
+    endpoints: Endpoints
     manager: DownloadManager
     manifests: ManifestCache
     models: Models
@@ -159,11 +161,16 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             if all(task.id in ended for task in waiting):
                 del self._polled[url]
         for task in wanted.values():
-            if owner_of(task.id) != self.node_id:
+            if owner_of(task.id) != self.node_id and not self._awaits_new_url(task):
                 self.start(task, self._credentials_of(task))
         for task_id in list(self._started):
             if all_answered and task_id not in wanted and owner_of(task_id) != self.node_id:
                 self.cancel(task_id)
+
+    def _awaits_new_url(self, task: PreheatTask) -> bool:
+        """A tracker offers the task again after this node has applied its configuration."""
+        has_login = bool(task.authorization)
+        return has_login and self.endpoints.is_outdated_for(task.registry, task.url_checksum)
 
     def _credentials_of(self, task: PreheatTask) -> Credentials:
         """Without a key anybody can queue a task, so it runs without this node's login."""

@@ -148,9 +148,14 @@ class Endpoints:
         """It tells another node whether both have the same URL for ``registry``."""
         return zlib.crc32(self._base_url(registry).encode(errors="replace"))
 
-    def has_new_url(self, registry: str) -> bool:
-        """Whether ``registry`` has another URL in `note_next`. Other nodes may use it already."""
-        return self._next.url_checksum(registry) != self.url_checksum(registry)
+    def is_outdated_for(self, registry: str, url_checksum: int | None) -> bool:
+        """Whether another node may have applied the URL that `note_next` has for ``registry``.
+
+        Its passwords may then be only for the new server. None is a node that does not say its
+        ``url_checksum``. Another URL alone is no fault: each site may have its own way there.
+        """
+        own = self.url_checksum(registry)
+        return own != url_checksum and own != self._next.url_checksum(registry)
 
     def allows(self, registry: str) -> bool:
         """Whether ``--only-configured-registries`` lets this node ask ``registry``."""

@@ -336,6 +336,8 @@ class PreheatTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the job has a login, but the origin serves its first blob without one too."""
     platform: Text = ""
     """That of an image's blobs, or ``all``; empty: that of each node."""
+    url_checksum: int | None = None
+    """`Endpoints.url_checksum` of the registry on the job's node. Release 0.3.0 drops it."""
 
     def __repr__(self) -> str:
         return f"PreheatTask(id={self.id!r}, repository={self.repository!r})"

@@ -32,6 +32,7 @@ from eagle_node.common.values import Digest
 from eagle_node.config.shared import FILE_NAME, SharedSettings, read_settings, write_settings
 from eagle_node.download.blob_store import object_name
 from eagle_node.peer.client import SeederClient
+from eagle_node.preheat.jobs import ENDED
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.security.certificates import NodeIdentity
@@ -43,7 +44,7 @@ from tests.support import MIB, http, write
 from tests.support.certificates import issue
 from tests.support.etcd import etcd
 from tests.support.fleet import until_converged
-from tests.support.images import push, random_image
+from tests.support.images import MANIFEST_TYPE, push, random_image
 from tests.support.listener import open_stream
 from tests.support.node import EAGLE_NODE, Node
 from tests.support.origin import NAME, Behaviour, scripted_origin
@@ -901,7 +902,8 @@ async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts:
 async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts: Hosts) -> None:
     former = hosts.site.registry
     slow = former.add_random(8 * MIB)
-    former.always(slow, Behaviour(rate=100_000))
+    is_changed = asyncio.Event()
+    former.always(slow, Behaviour(rate=100_000, until=is_changed))
     await hosts.run("a", "init")
     seeder = await hosts.start("a")
     await hosts.run("a", "config", "set", "--cluster", "registry", f"moved.test={former.url}")
@@ -910,7 +912,8 @@ async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts
     await hosts.run("b", "join", *await hosts.invitation("a"))
     other = await hosts.start("b", "--exclude-role=seeder")
     key = ("--cluster-key-file", str(hosts.key_file("a")))
-    async with scripted_origin() as new, background(pull_blob(seeder, slow), name="slow pull"):
+    slow_pull = background(pull_blob(seeder, slow), name="slow pull")
+    async with scripted_origin() as new, slow_pull, ApiClient(other.api_url) as api:
         await until(lambda: former.sent(slow))
         await hosts.run("a", "config", "set", "--cluster", "registry", f"moved.test={new.url}")
         await seeder.until_logged("registry will change when no pull runs", count=2)
@@ -919,11 +922,18 @@ async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts
         digest = new.add_random(MIB)
         url = blob_url(other, digest).replace(NAME, "moved.test")
         await http.download(url, digest=digest, headers={"Authorization": "Basic new"})
+        config = {"mediaType": "config", "digest": digest, "size": MIB}
+        manifest = {"mediaType": MANIFEST_TYPE, "config": config, "layers": []}
+        new.add_manifest("latest", json.dumps(manifest).encode())
+        job = await api.preheat(f"moved.test/{REPOSITORY}", nodes="seeders", login="Basic new")
         cached = former.add_random(MIB, seed="for the same URL")
         same = await hosts.site.node("c", *seeder.pins, *key, f"--registry=moved.test={former.url}")
         for node in (seeder, same):
             await http.download(blob_url(node, cached).replace(NAME, "moved.test"), digest=cached)
         assert former.sent(cached) == MIB
+        is_changed.set()
+        done = await until_value(partial(api.preheat_job, job.id), lambda now: now.state in ENDED)
+        assert [each.state for each in done.targets] == ["succeeded"], done
     assert "Basic new" not in [each.headers.get("Authorization") for each in former.requests]
 
 
