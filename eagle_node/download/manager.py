@@ -122,7 +122,7 @@ class DownloadManager:
 
         def remember(_: object) -> None:
             age_s = monotonic() - download.authorized_at
-            if download.file is not None and age_s < math.inf:
+            if download.file is not None and age_s < math.inf and self._is_current(request, age_s):
                 size = download.file.size
                 self._authorizations.put_allowed(request.blob, request.credentials, size, age_s)
 
@@ -154,11 +154,15 @@ class DownloadManager:
 
     async def _confirmed(self, request: BlobRequest, authorized_at: float) -> float:
         """The time of a download's permission, or of a new one if the client was denied since."""
-        age_s = monotonic() - authorized_at
-        if await self._authorizations.was_denied_within(request.blob, request.credentials, age_s):
-            permission = await self._authorizations.check(request.blob, request.credentials)
-            return monotonic() - permission.age_s
-        return authorized_at
+        if self._is_current(request, monotonic() - authorized_at):
+            return authorized_at
+        permission = await self._authorizations.check(request.blob, request.credentials)
+        return monotonic() - permission.age_s
+
+    def _is_current(self, request: BlobRequest, age_s: float) -> bool:
+        """Whether a seeder's permission of that age is surely newer than all denials here."""
+        authorizations = self._authorizations
+        return not authorizations.may_have_been_denied(request.blob, request.credentials, age_s)
 
     async def open_file(self, request: BlobRequest, size: int | None) -> BlobHandle:
         """The file for a request that is authorized. The caller closes the handle.

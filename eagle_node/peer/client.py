@@ -185,10 +185,11 @@ class SeederClient:
         return Manifest(**asdict(reply), source="peers")
 
     async def check_blob(
-        self, seeder: Address, blob: BlobRef, credentials: Credentials
+        self, seeder: Address, blob: BlobRef, credentials: Credentials, *, no_cache: bool = False
     ) -> BlobPermission:
         """Check through a seeder that ``credentials`` may read ``blob``. Raises `Denied`."""
-        reply = await self._ask(seeder, CheckCall(blob=BlobName.of(blob)), credentials, Permission)
+        call = CheckCall(blob=BlobName.of(blob), no_cache=no_cache)
+        reply = await self._ask(seeder, call, credentials, Permission)
         return BlobPermission(
             size=reply.size, age_s=reply.age_s, stale=reply.stale, rate_limited=reply.rate_limited
         )

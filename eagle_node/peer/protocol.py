@@ -236,6 +236,8 @@ class CheckCall(Call, frozen=True, kw_only=True):
 
     PATH = "/v1/seeder/check"
     blob: BlobName
+    no_cache: bool = False
+    """Whether the seeder has to ask the origin. Release 0.3.0 ignores it."""
 
 
 class ResolveCall(Call, frozen=True, kw_only=True):

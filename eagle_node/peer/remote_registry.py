@@ -89,6 +89,10 @@ class _Request[T: (BlobPermission, Manifest)](Struct):
         return None if is_denied else self.stale
 
 
+def _is_cached(answer: BlobPermission | Manifest) -> bool:
+    return answer.stale or answer.age_s > 0
+
+
 class RegistryViaSeeder(Struct, frozen=True):
     """A `RegistryApi` that asks through the seeder that owns the repository, if possible.
 
@@ -125,11 +129,32 @@ class RegistryViaSeeder(Struct, frozen=True):
 
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Whether ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
+        return await self._check(blob, credentials, no_cache=False)
 
+    async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """See `RegistryApi.recheck_blob`. Seeders come first: the origin may not serve this node.
+
+        One may still give an old answer: in an outage, or if it has release 0.3.0.
+        """
+        found = await self._check(blob, credentials, no_cache=True)
+        return await self.upstreams.check_blob(blob, credentials) if _is_cached(found) else found
+
+    async def refetch(self, query: ManifestQuery | DocumentQuery) -> Manifest:
+        """As `recheck_blob`, for `RegistryApi.refetch`."""
+        if isinstance(query, DocumentQuery):
+            found = await self.document(replace(query, no_cache=True))
+            return await self.upstreams.document(query) if _is_cached(found) else found
+        found = await self.manifest(replace(query, no_cache=True))
+        return await self.registry_client.manifest(query) if _is_cached(found) else found
+
+    async def _check(
+        self, blob: BlobRef, credentials: Credentials, *, no_cache: bool
+    ) -> BlobPermission:
         async def ask(seeder: Address, sent: Credentials) -> BlobPermission:
-            if self.calls.forwarding.is_own(seeder):
-                return await self.gateway.check_blob(blob, sent)
-            return await self.seeder_client.check_blob(seeder, blob, sent)
+            if not self.calls.forwarding.is_own(seeder):
+                return await self.seeder_client.check_blob(seeder, blob, sent, no_cache=no_cache)
+            check = self.gateway.recheck_blob if no_cache else self.gateway.check_blob
+            return await check(blob, sent)
 
         direct = partial(self.upstreams.check_blob, blob, credentials)
         may_be_signed = blob.url_path and self.upstreams.repository_of(blob) is None
@@ -138,16 +163,6 @@ class RegistryViaSeeder(Struct, frozen=True):
         question = Question(blob.registry, str(blob), credentials)
         inquiry = Inquiry(question, blob.repository, self._seeders(blob.repository))
         return await self._request(_Request(blob.repository, inquiry, ask, direct))
-
-    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """See `RegistryApi.check_at_origin`."""
-        return await self.upstreams.check_blob(blob, credentials)
-
-    async def fetch_at_origin(self, query: ManifestQuery | DocumentQuery) -> Manifest:
-        """See `RegistryApi.fetch_at_origin`."""
-        if isinstance(query, DocumentQuery):
-            return await self.upstreams.document(query)
-        return await self.registry_client.manifest(query)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """A verified manifest. Raises `Denied`, `Unavailable` or `Unverifiable`."""

@@ -85,7 +85,7 @@ class RegistryApi(Protocol):
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """Check that ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
 
-    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+    async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """As `check_blob`, but no seeder answers from its cache."""
         return await self.check_blob(blob, credentials)
 
@@ -96,7 +96,7 @@ class RegistryApi(Protocol):
         """Fetch another document. Raises `Denied`, `Unavailable` or `Unverifiable`."""
         raise Unverifiable(f"{query}: only manifests are fetched here")
 
-    async def fetch_at_origin(self, query: ManifestQuery | DocumentQuery) -> Manifest:
+    async def refetch(self, query: ManifestQuery | DocumentQuery) -> Manifest:
         """As `manifest` or `document`, but no seeder answers from its cache."""
         if isinstance(query, DocumentQuery):
             return await self.document(query)
@@ -226,7 +226,7 @@ class AuthorizationCache:
         self._store = store
         self._metrics = metrics
         self._clock = clock
-        self._in_flight = SingleFlight[Subject, BlobPermission]("authorization check")
+        self._in_flight = SingleFlight[tuple[Subject, bool], BlobPermission]("authorization check")
         self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
         self._denials = denials or RepositoryDenials(limit)
         self._logins = BoundedDict[bytes, Credentials](_MAX_TOKENS)
@@ -239,19 +239,25 @@ class AuthorizationCache:
         return await self.source.effective_credentials(blob.registry, credentials)
 
     async def check(
-        self, blob: BlobRef, credentials: Credentials, stale_after_s: float = math.inf
+        self,
+        blob: BlobRef,
+        credentials: Credentials,
+        stale_after_s: float = math.inf,
+        *,
+        no_cache: bool = False,
     ) -> BlobPermission:
         """The client's permission to read ``blob``. Raises `Denied` if the registry denies it.
 
         A stale permission is returned if the registry is down, limits requests, or takes longer
         than ``stale_after_s``. Without one, `Unavailable` or `Denied` with 429 is raised.
+        With ``no_cache`` the registry is asked in any case.
         """
         with span("authorization check", "internal", blob.attributes):
             credentials = await self.effective_credentials(blob, credentials)
-            if (known := self.get(blob, credentials)) is not None:
+            if not no_cache and (known := self.get(blob, credentials)) is not None:
                 return known
-            subject = (blob, credentials)
-            fresh = self._in_flight.run(subject, lambda: self._ask(*subject))
+            ask = partial(self._ask, blob, credentials, no_cache=no_cache)
+            fresh = self._in_flight.run(((blob, credentials), no_cache), ask)
             stale = partial(self.get_stale, blob, credentials)
             found = await self.wait(blob.repository, fresh, stale, stale_after_s)
         if found.stale and self._metrics is not None:
@@ -315,11 +321,13 @@ class AuthorizationCache:
         """Drop all decisions in memory. What a denial has revoked stays revoked."""
         self._decisions.clear()
 
-    async def _ask(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+    async def _ask(
+        self, blob: BlobRef, credentials: Credentials, *, no_cache: bool
+    ) -> BlobPermission:
         try:
-            found = await self.source.check_blob(blob, credentials)
-            if await self.was_denied_within(blob, credentials, found.age_s):
-                found = await self.source.check_at_origin(blob, credentials)
+            found = None if no_cache else await self.source.check_blob(blob, credentials)
+            if found is None or await self.was_denied_within(blob, credentials, found.age_s):
+                found = await self.source.recheck_blob(blob, credentials)
             self.put_allowed(blob, credentials, found.size, age_s=found.age_s)
         except (Denied, Unavailable) as error:
             if isinstance(error, Denied):
@@ -434,15 +442,25 @@ class AuthorizationCache:
 
         That ends a seeder's answer of this age. The seeder may never have heard of the denial.
         """
-        identities = [credentials]
-        if (login := self.login_of(blob, credentials)) is not None:
-            identities.append(login)
-        decided_at = self._clock() - age_s
-        if any(self._is_revoked(self.key(blob, each), decided_at) for each in identities):
+        if self._has_denial_within(blob, credentials, age_s):
             return True
         if self._store is None:
             return False
+        identities = self._with_login(blob, credentials)
         return await self._store.was_denied_before_start(blob, identities, age_s)
+
+    def may_have_been_denied(self, blob: BlobRef, credentials: Credentials, age_s: float) -> bool:
+        """As `was_denied_within`, without a read: any denial of a former process counts."""
+        is_on_disk = self._store is not None and self._store.has_denial_before_start(age_s)
+        return is_on_disk or self._has_denial_within(blob, credentials, age_s)
+
+    def _has_denial_within(self, blob: BlobRef, credentials: Credentials, age_s: float) -> bool:
+        keys = (self.key(blob, each) for each in self._with_login(blob, credentials))
+        return any(self._is_revoked(key, self._clock() - age_s) for key in keys)
+
+    def _with_login(self, blob: BlobRef, credentials: Credentials) -> list[Credentials]:
+        login = self.login_of(blob, credentials)
+        return [credentials] if login is None else [credentials, login]
 
     def _is_revoked(self, key: AuthorizationKey, decided_at: float) -> bool:
         """Whether the repository was denied after a permission of that time."""

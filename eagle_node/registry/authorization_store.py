@@ -193,6 +193,10 @@ class AuthorizationStore(AnswerStore):
                 return BlobPermission(size=size, age_s=max(0.0, age_s), stale=True)
         return None
 
+    def has_denial_before_start(self, age_s: float) -> bool:
+        """Whether a former process has stored any denial in the last ``age_s``."""
+        return self._clock() - age_s < self._last_denial_before_start
+
     async def was_denied_before_start(
         self, blob: BlobRef, identities: Iterable[Credentials], age_s: float
     ) -> bool:
@@ -200,9 +204,9 @@ class AuthorizationStore(AnswerStore):
 
         Most ages begin after all of those, and cost no read.
         """
-        since = self._clock() - age_s
-        if since >= self._last_denial_before_start:
+        if not self.has_denial_before_start(age_s):
             return False
+        since = self._clock() - age_s
 
         def work(connection: sqlite3.Connection) -> bool:
             scope = Scope.of(blob, self._repository_of)

@@ -419,13 +419,13 @@ class ManifestCache:
         return found, [] if query.is_digest else [query.reference]
 
     async def _confirmed(self, query: Query, found: Manifest) -> Manifest:
-        """The origin's own answer. It has the body of ``found`` if a HEAD confirms that."""
+        """A new answer of the origin. It has the body of ``found`` if a HEAD confirms that."""
         if isinstance(query, ManifestQuery) and not _is_head(query) and not found.stale:
             with suppress(Denied):  # only the answer to a GET has the reason
-                head = await self._source.fetch_at_origin(replace(query, method="HEAD"))
+                head = await self._source.refetch(replace(query, method="HEAD"))
                 if head.digest is not None and head.digest == found.digest:
                     return replace(found, age_s=head.age_s)
-        return await self._source.fetch_at_origin(query)
+        return await self._source.refetch(query)
 
     async def _was_denied_since(self, query: Query, found: Manifest) -> bool:
         """Whether the client was denied the repository, or the tag, after a seeder's answer."""

@@ -78,6 +78,11 @@ class RegistryGateway(RegistryApi):
         self._require_served(blob.repository)
         return await self.authorizations.check(blob, credentials)
 
+    async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """As `check_blob`, but the origin is asked in any case."""
+        self._require_served(blob.repository)
+        return await self.authorizations.check(blob, credentials, no_cache=True)
+
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """A manifest for another node's client. Raises `Denied` or `Unavailable`."""
         self._require_served(query.repository)
@@ -116,6 +121,10 @@ class ZoneGateway(RegistryApi):
     async def check_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         """See `RegistryGateway.check_blob`."""
         return await self._gateway_for(blob.repository).check_blob(blob, credentials)
+
+    async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """See `RegistryGateway.recheck_blob`."""
+        return await self._gateway_for(blob.repository).recheck_blob(blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
         """See `RegistryGateway.manifest`."""

@@ -132,7 +132,8 @@ class SeederService(Struct, frozen=True):
 
     async def _check(self, call: CheckCall, caller: Caller) -> Replies:
         gateway = self.gateway_for(call.node_id)
-        found = await gateway.check_blob(caller.blob(call.blob), caller.credentials)
+        check = gateway.recheck_blob if call.no_cache else gateway.check_blob
+        found = await check(caller.blob(call.blob), caller.credentials)
         yield Permission(
             size=found.size,
             age_s=age_on_wire(found.age_s),

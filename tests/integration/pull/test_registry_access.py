@@ -15,10 +15,18 @@ from tests.support import KIB, MIB, http, write
 from tests.support.clients import Route, containerd
 from tests.support.faults import link
 from tests.support.images import files_image, random_image
-from tests.support.node import EAGLE_NODE, eagle_node, problems
-from tests.support.origin import NAME, Origin, scripted_origin
+from tests.support.node import EAGLE_NODE, cluster_key, eagle_node, problems
+from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
 from tests.support.process import run
-from tests.support.pulls import REPOSITORY, manifest_url, pull_blob, pull_image
+from tests.support.pulls import (
+    REPOSITORY,
+    blob_url,
+    manifest_url,
+    pull_blob,
+    pull_blobs,
+    pull_image,
+    refusal,
+)
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import scripted_site, site
 from tests.support.waiting import until
@@ -41,6 +49,40 @@ async def test_a_host_pulls_past_a_banned_seeder_which_learns_of_it(
         seeder = await here.node("seeder", *banning.flags)
         child = await here.node("child", *here.registry.flags, *seeder.pins)
         await until(is_known)
+
+
+async def test_a_banned_host_pulls_through_its_seeder_also_after_a_refusal(tmp_path: Path) -> None:
+    """The seeder's answers are older than that refusal, so it has to ask the registry again."""
+
+    async def ban(_: web.Request) -> web.Response:
+        return web.Response(status=403)
+
+    key = cluster_key(tmp_path / "key")
+    async with scripted_site(tmp_path) as here, scripted_origin(ban) as banning:
+        here.flags = ()
+        seeder = await here.node("seeder", *here.registry.flags, *key)
+        child = await here.node("child", *banning.flags, *seeder.pins, *key, "--tag-ttl=0")
+        image = ScriptedImage(here.registry, "latest")
+        await image.pull(seeder)
+        await refusal(manifest_url(child, image.tag), status=403)
+        await image.manifest(child, image.digest)
+        await pull_blobs(child, image.blobs)
+        assert len(banning.requests) <= 2, "only the tag is asked for there"
+
+
+async def test_a_refusal_outlasts_a_restart_also_for_new_layers(tmp_path: Path) -> None:
+    """The seeder has not heard of it."""
+    async with scripted_site(tmp_path, *cluster_key(tmp_path / "key")) as here:
+        seeder = await here.node("seeder")
+        child = await here.node("child", *seeder.pins, "--tag-ttl=0")
+        image = ScriptedImage(here.registry, "latest")
+        await image.pull(seeder)
+        for name in image.names:
+            here.registry.always(name, Behaviour(status=403))
+        await refusal(manifest_url(child, image.tag), status=403)
+        await child.restart()
+        for blob in image.blobs:
+            await refusal(blob_url(child, blob), status=403)
 
 
 @pytest.mark.parametrize("status", [200, 408])

@@ -363,10 +363,10 @@ class BehindSeeder(Setup):
         self.response = replace(MANIFEST, age_s=age_s, stale=True)
         self.permission = BlobPermission(age_s=age_s, stale=True)
 
-    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+    async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         raise DOWN
 
-    async def fetch_at_origin(self, query: Query) -> Manifest:
+    async def refetch(self, query: Query) -> Manifest:
         raise DOWN
 
 
@@ -423,7 +423,7 @@ async def test_a_head_confirms_a_seeders_answer_from_before_a_denial(env: Setup)
     """Pull limits count GETs."""
 
     class Origin(Setup):
-        async def fetch_at_origin(self, query: Query) -> Manifest:
+        async def refetch(self, query: Query) -> Manifest:
             assert isinstance(query, ManifestQuery)
             self.methods.append(f"{query.method} at the origin")
             return replace(MANIFEST, body=b"")
