@@ -51,7 +51,7 @@ from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.hub.names import MIRROR_PATH, hubs_of, mirror_path
 from eagle_node.proxy.tls_intercept import InterceptPolicy
 from eagle_node.registry.endpoints import RegistryEndpoint, in_no_proxy, same_origin
-from eagle_node.registry.health import remedy_for
+from eagle_node.registry.health import CHECK_REGISTRY, remedy_for
 from eagle_node.registry.transport import RegistryRequest, Transport, translated
 from eagle_node.runtimes import ports, proxy_variables
 from eagle_node.runtimes.check import check
@@ -242,7 +242,7 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
             return [error(subject, f"{endpoint.base.host}: {reason}", remedy)]
         case aiohttp.ClientError() | TimeoutError():
             text, _, remedy = reason.partition("; ")
-            if text.startswith("the proxy "):
+            if " through proxy " in where and not remedy:
                 remedy = remedy_for(str(failure))
             remedy = remedy or (
                 f"check DNS, routes and firewalls from here (curl -v {endpoint.url('/v2/')}); "
@@ -252,8 +252,9 @@ def _unreachable(endpoint: RegistryEndpoint, where: str, failure: Unavailable) -
     if not has_pem_files(endpoint.config):
         return []  # `check_secrets` reports this
     text, _, remedy = str(failure).partition("; ")
-    mismatch = "correct client-cert-file and client-key-file: the key must match the certificate"
-    return [error(subject, text, remedy or mismatch)]
+    if not remedy and text.startswith("cannot use the TLS files"):
+        remedy = "correct client-cert-file and client-key-file: the key must match the certificate"
+    return [error(subject, text, remedy or remedy_for(text) or CHECK_REGISTRY)]
 
 
 def _skew(subject: str, date: str) -> list[Finding]:

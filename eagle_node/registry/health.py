@@ -265,12 +265,15 @@ _REMEDIES = {
     ),
     "TLS failed": "check the registry's URL, and the client certificate in its [[registry]] table",
     "does not speak TLS": "give the node its http:// URL (--registry NAME=URL)",
-    "does not resolve": "correct the registry's name, or add it to this host's DNS",
     "cannot be looked up": "repair this host's DNS (/etc/resolv.conf)",
+    ": the proxy ": "correct --https-proxy or --no-proxy",
+    " through proxy ": (
+        "check that the proxy runs and reaches the registry, or correct --https-proxy or --no-proxy"
+    ),
+    "does not resolve": "correct the registry's name, or add it to this host's DNS",
     "docker-credential-": "repair that credential helper, or take it out of --docker-config",
     "cannot read credentials ": _REPAIR_LOGINS,
     "malformed credentials file ": _REPAIR_LOGINS,
-    ": the proxy ": "correct --https-proxy or --no-proxy",
     ": cannot connect": "check that the registry runs, and this host's route and firewall to it",
     ": no data for": "check that the registry runs, and this host's route and firewall to it",
     " answers 429": _WAIT_FOR_QUOTA,

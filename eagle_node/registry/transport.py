@@ -76,6 +76,7 @@ from eagle_node.registry.tls import TlsContexts
 
 log = logging.getLogger(__name__)
 USER_AGENT = f"eagle-node/{__version__}"
+_PROXY_LOGIN = "the proxy requires a user and a password: write the right ones into its URL"
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _HOP_BY_HOP = {"connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
 _PROXY_HEADERS = {"proxy-authenticate", "proxy-authorization", "proxy-connection"}
@@ -530,6 +531,9 @@ class Transport:
         if _head_length(response) > MAX_HEAD:
             response.release()
             raise Unavailable(f"{request.name} sent more than {MAX_HEAD} bytes of headers")
+        if proxy is not None and response.status == 407:  # plain HTTP has no CONNECT to refuse
+            response.release()
+            raise Unavailable(f"{name}: {_PROXY_LOGIN}")
         if proxy is not None:
             response.sender = NamedBy.ANOTHER_HOST  # wherever the proxy itself is
         return response
@@ -663,7 +667,7 @@ def translated(
 def _reason(error: Exception) -> str:
     match error:
         case aiohttp.ClientHttpProxyError(status=407) | ProxyRefusal(status=407):
-            return "the proxy requires a user and a password: write the right ones into its URL"
+            return _PROXY_LOGIN
         case aiohttp.ClientHttpProxyError() | ProxyRefusal():
             reason = first_line(error.message)
             return f"the proxy does not connect: it answers {error.status} {reason}"

@@ -48,20 +48,19 @@ async def test_http_and_https_go_through_the_proxy(servers: Servers, tmp_path: P
 
 async def test_proxy_errors_name_its_address_without_the_password(servers: Servers) -> None:
     proxy = await servers.enter_async_context(forward_proxy({}, authorization=AUTH.header))
-    for login, address, reason in (
-        ("http://wrong:secret-1234@", proxy.address, "requires a user and a password"),
-        (LOGIN, proxy.address, "answers 503"),
-        (LOGIN, "127.0.0.1:9", "cannot connect"),
+    for url, login, address, reason in (
+        ("https://r.test", "http://wrong:secret-1234@", proxy.address, "requires a user and a"),
+        ("http://r.test", "http://wrong:secret-1234@", proxy.address, "requires a user and a"),
+        ("https://r.test", LOGIN, proxy.address, "answers 503"),
+        ("https://r.test", LOGIN, "127.0.0.1:9", "cannot connect"),
     ):
-        registry = RegistryConfig(name=NAME, url="https://r.test", proxy=f"{login}{address}")
+        registry = RegistryConfig(name=NAME, url=url, proxy=f"{login}{address}")
         with pytest.raises(Unavailable, match=f"proxy http://{address}: .*{reason}") as caught:
             await read(await servers.client(registry))
         assert "secret-1234" not in str(caught.value)
-        if address == proxy.address:
-            [found] = await check_registries(
-                Config(registry=(registry,), only_configured_registries=True)
-            )
-            assert found.remedy == "correct --https-proxy or --no-proxy"
+        config = Config(registry=(registry,), only_configured_registries=True)
+        [found] = await check_registries(config)
+        assert found.remedy.endswith("correct --https-proxy or --no-proxy")
 
 
 async def test_a_registry_behind_a_local_proxy_cannot_name_loopback(servers: Servers) -> None:
