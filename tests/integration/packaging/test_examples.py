@@ -193,7 +193,7 @@ for directory in /etc /run /var/lib /var/cache; do mount -t tmpfs tests $directo
 mkdir -p /etc/eagle-node/keys /etc/eagle-node/conf.d
 echo 'eagle-node:x:900:900::/:/bin/false' >/etc/passwd
 echo 'data-dir = "/var/lib/eagle-node"' >/etc/eagle-node/config.toml
-touch /etc/eagle-node/keys/cluster.key
+touch /etc/eagle-node/keys/cluster.key /var/lib/layer
 echo "$3" >"/etc/eagle-node/$2"
 sh "$1" purge
 find /etc -type f
@@ -205,7 +205,7 @@ cat /etc/passwd
     ("name", "content", "kept"),
     [
         ("keys/client.key", "mine", "/etc/eagle-node/keys/client.key"),
-        ("conf.d/10-init.toml", 'data-dir = "/srv/eagle-node"', '"/srv/eagle-node" is kept'),
+        ("conf.d/10-init.toml", "  data-dir = '/var/lib'", "directory /var/lib is kept"),
     ],
 )
 async def test_a_purge_keeps_the_user_with_other_files(name: str, content: str, kept: str) -> None:
