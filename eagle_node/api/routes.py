@@ -169,7 +169,7 @@ ROUTES = (
         "preheat",
         schema.PreheatJob,
         "Start a preheat job.",
-        errors=(400, 429),
+        errors=(400, 409, 429),
         body=schema.PreheatRequest,
         status=202,
     ),

@@ -100,7 +100,9 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     rack: str = ""
     name: Annotated[str, about("Display name; by default the hostname.")] = ""
     key_id: Annotated[str, about("Id of the cluster key in use; empty: there is none.")] = ""
-    default_registry: Annotated[str, about("That of an image whose name has none.")] = "docker.io"
+    default_registry: Annotated[
+        str, about("Registry for names that have none; empty: unknown.")
+    ] = ""
 
 
 class MemberStatus(Struct, frozen=True, kw_only=True):

@@ -380,7 +380,8 @@ class PullReports:
 
     def note_failure(self, image: str, failure: PullFailure) -> None:
         """The image cannot be pulled. Clients ask for signatures and build caches on a guess."""
-        if not (is_attachment(image) or _BUILD_CACHE.fullmatch(image)):
+        is_cache_miss = _BUILD_CACHE.fullmatch(image) and " answered 404 " in failure.text
+        if not (is_attachment(image) or is_cache_miss):
             text = f"image {image} cannot be pulled: {failure.text}"
             self._failed[image] = warning(f"image {image}", text, failure.remedy)
 

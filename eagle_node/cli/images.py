@@ -15,7 +15,7 @@ from msgspec import to_builtins
 
 from eagle_node.api.client import ApiClient, ApiRefused, labels, with_id
 from eagle_node.api.schema import ImageStatus, ImportStatus, PreheatJob, PreheatTarget
-from eagle_node.cli.node_api import api_client
+from eagle_node.cli.node_api import api_client, config_or_defaults
 from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
@@ -167,7 +167,7 @@ async def _start(arguments: argparse.Namespace) -> Exit:
     async with api_client(arguments) as api:
         names = labels((await api.members()).members)
         nodes = with_id(arguments.nodes, names)
-        image, login = await _name_and_login(api, arguments.image)
+        image, login = await _name_and_login(api, arguments)
         request = api.preheat(
             image,
             nodes=nodes,
@@ -194,7 +194,7 @@ def _token_for(name: str) -> str:
     return hub_token() if is_model(name) else ""
 
 
-async def _name_and_login(api: ApiClient, name: str) -> tuple[str, str]:
+async def _name_and_login(api: ApiClient, arguments: argparse.Namespace) -> tuple[str, str]:
     """The image's full name, and the caller's login for its registry.
 
     The node gets no short name with a login: it might complete it with another registry.
@@ -203,9 +203,10 @@ async def _name_and_login(api: ApiClient, name: str) -> tuple[str, str]:
     from eagle_node.registry.credentials import login_of_caller
     from eagle_node.registry.images import parse_image
 
-    if is_model(name):
+    if is_model(name := arguments.image):
         return name, ""
-    default = (await api.status()).node.default_registry
+    node = (await api.status()).node
+    default = node.default_registry or config_or_defaults(arguments).default_registry
     with suppress(EagleError):
         image = parse_image(name, default_registry=default)
         return str(image), await login_of_caller(image.registry, os.environ)

@@ -169,6 +169,7 @@ class SeederClient:
             is_head=query.method == "HEAD",
             accept=tuple(query.accept),
             no_cache=query.no_cache,
+            accepts_mirror=query.accepts_mirror,
         )
         reply = await self._ask(seeder, call, query.credentials, ManifestReply)
         found = Manifest(**asdict(reply), source="peers")

@@ -210,6 +210,8 @@ class ManifestCall(Call, frozen=True, kw_only=True):
         tuple[Annotated[str, Meta(max_length=8 << 10)], ...], Meta(max_length=64)
     ] = ()
     no_cache: bool = False
+    accepts_mirror: bool = False
+    """See `ManifestQuery.accepts_mirror`. Release 0.3.0 ignores it."""
 
 
 class HubCall(Call, frozen=True, kw_only=True):
@@ -237,7 +239,7 @@ class CheckCall(Call, frozen=True, kw_only=True):
     PATH = "/v1/seeder/check"
     blob: BlobName
     no_cache: bool = False
-    """Whether the seeder has to ask the origin. Release 0.3.0 ignores it."""
+    """Whether the seeder's cache is bypassed. Release 0.3.0 ignores it."""
 
 
 class ResolveCall(Call, frozen=True, kw_only=True):

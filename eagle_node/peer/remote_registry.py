@@ -89,10 +89,6 @@ class _Request[T: (BlobPermission, Manifest)](Struct):
         return None if is_denied else self.stale
 
 
-def _is_cached(answer: BlobPermission | Manifest) -> bool:
-    return answer.stale or answer.age_s > 0
-
-
 class RegistryViaSeeder(Struct, frozen=True):
     """A `RegistryApi` that asks through the seeder that owns the repository, if possible.
 
@@ -132,20 +128,18 @@ class RegistryViaSeeder(Struct, frozen=True):
         return await self._check(blob, credentials, no_cache=False)
 
     async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """See `RegistryApi.recheck_blob`. Seeders come first: the origin may not serve this node.
+        """See `RegistryApi.recheck_blob`."""
+        return await self._check(blob, credentials, no_cache=True)
 
-        One may still give an old answer: in an outage, or if it has release 0.3.0.
-        """
-        found = await self._check(blob, credentials, no_cache=True)
-        return await self.upstreams.check_blob(blob, credentials) if _is_cached(found) else found
+    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """See `RegistryApi.check_at_origin`."""
+        return await self.upstreams.check_blob(blob, credentials)
 
-    async def refetch(self, query: ManifestQuery | DocumentQuery) -> Manifest:
-        """As `recheck_blob`, for `RegistryApi.refetch`."""
+    async def fetch_at_origin(self, query: ManifestQuery | DocumentQuery) -> Manifest:
+        """See `RegistryApi.fetch_at_origin`."""
         if isinstance(query, DocumentQuery):
-            found = await self.document(replace(query, no_cache=True))
-            return await self.upstreams.document(query) if _is_cached(found) else found
-        found = await self.manifest(replace(query, no_cache=True))
-        return await self.registry_client.manifest(query) if _is_cached(found) else found
+            return await self.upstreams.document(query)
+        return await self.registry_client.manifest(query)
 
     async def _check(
         self, blob: BlobRef, credentials: Credentials, *, no_cache: bool

@@ -205,9 +205,8 @@ class CallServer(Struct, frozen=True):
                 client.health.reported_served_elsewhere(registry)
 
     def _require_current_url(self, call: Call) -> None:
-        client = self.registry_client
-        if client is not None and client.endpoints.is_outdated_for(call.origin, call.url_checksum):
-            raise Unavailable(f"it has not yet applied the new URL of {call.origin}")
+        if self.registry_client is not None:
+            self.registry_client.endpoints.require_current_url(call.origin, call.url_checksum)
 
     def _caller(self, request: web.Request, call: Call) -> Caller:
         if (address := peer_address(request.get_extra_info("peername"))) is None:

@@ -362,6 +362,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             credentials = ClientCredentials(f"Bearer {request.token}")
         elif request.login:
             credentials = ClientCredentials(request.login)
+            self._require_current_url(image)
         options = _JobOptions(credentials, just_pushed, is_notification, bool(request.platform))
         waiting = [job for job in self._jobs.values() if job.state not in ENDED]
         for job in waiting:
@@ -393,6 +394,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         self._spawn(job.id, options)  # first, so that an equal request joins it during the write
         await self._save(job)
         return job
+
+    def _require_current_url(self, image: str) -> None:
+        try:
+            self.registry_client.endpoints.require_current_url(image.partition("/")[0])
+        except Unavailable as error:
+            raise ApiError(f"this node starts no job with a login: {error}", status=409) from error
 
     async def cancel(self, number: int) -> PreheatJob:
         """Stop a job, withdraw its task from the trackers, and return its last state.

@@ -161,16 +161,11 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             if all(task.id in ended for task in waiting):
                 del self._polled[url]
         for task in wanted.values():
-            if owner_of(task.id) != self.node_id and not self._awaits_new_url(task):
+            if owner_of(task.id) != self.node_id:
                 self.start(task, self._credentials_of(task))
         for task_id in list(self._started):
             if all_answered and task_id not in wanted and owner_of(task_id) != self.node_id:
                 self.cancel(task_id)
-
-    def _awaits_new_url(self, task: PreheatTask) -> bool:
-        """A tracker offers the task again after this node has applied its configuration."""
-        has_login = bool(task.authorization)
-        return has_login and self.endpoints.is_outdated_for(task.registry, task.url_checksum)
 
     def _credentials_of(self, task: PreheatTask) -> Credentials:
         """Without a key anybody can queue a task, so it runs without this node's login."""
@@ -264,6 +259,8 @@ class PreheatWorker(Struct, frozen=True, kw_only=True):
             running.verified += 1
             running.verified_bytes += sizes[blob.digest]
 
+        if task.authorization:
+            self.endpoints.require_current_url(task.registry, task.url_checksum)
         running.reset()
         names = self._files_of(task) if is_model(task.repository) else self._layers_of(task)
         cache = self.manager.cache

@@ -72,6 +72,8 @@ class ManifestQuery(ImageReference, frozen=True):
     credentials: Credentials = NODE_CREDENTIALS
     no_cache: bool = False
     """Whether caches are bypassed, as for ``Cache-Control: no-cache``."""
+    accepts_mirror: bool = False
+    """Whether ``no_cache`` bypasses only the caches of nodes, and not the registry's mirrors."""
     stale_after_s: ClassVar[float] = math.inf
 
     def permission(self, digest: Digest) -> BlobRef:
@@ -86,7 +88,14 @@ class RegistryApi(Protocol):
         """Check that ``credentials`` may read ``blob``. Raises `Denied` or `Unavailable`."""
 
     async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """As `check_blob`, but no seeder answers from its cache."""
+        """As `check_blob`, but the seeders are told not to answer from their caches.
+
+        One still does in an outage, or if it has release 0.3.0.
+        """
+        return await self.check_blob(blob, credentials)
+
+    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+        """As `check_blob`, but no seeder is asked."""
         return await self.check_blob(blob, credentials)
 
     async def manifest(self, query: ManifestQuery) -> Manifest:
@@ -96,8 +105,8 @@ class RegistryApi(Protocol):
         """Fetch another document. Raises `Denied`, `Unavailable` or `Unverifiable`."""
         raise Unverifiable(f"{query}: only manifests are fetched here")
 
-    async def refetch(self, query: ManifestQuery | DocumentQuery) -> Manifest:
-        """As `manifest` or `document`, but no seeder answers from its cache."""
+    async def fetch_at_origin(self, query: ManifestQuery | DocumentQuery) -> Manifest:
+        """As `manifest` or `document`, but no seeder is asked."""
         if isinstance(query, DocumentQuery):
             return await self.document(query)
         return await self.manifest(query)
@@ -250,7 +259,7 @@ class AuthorizationCache:
 
         A stale permission is returned if the registry is down, limits requests, or takes longer
         than ``stale_after_s``. Without one, `Unavailable` or `Denied` with 429 is raised.
-        With ``no_cache`` the registry is asked in any case.
+        With ``no_cache`` no cached decision counts, except as a stale one.
         """
         with span("authorization check", "internal", blob.attributes):
             credentials = await self.effective_credentials(blob, credentials)
@@ -325,9 +334,7 @@ class AuthorizationCache:
         self, blob: BlobRef, credentials: Credentials, *, no_cache: bool
     ) -> BlobPermission:
         try:
-            found = None if no_cache else await self.source.check_blob(blob, credentials)
-            if found is None or await self.was_denied_within(blob, credentials, found.age_s):
-                found = await self.source.recheck_blob(blob, credentials)
+            found = await self._from_source(blob, credentials, no_cache=no_cache)
             self.put_allowed(blob, credentials, found.size, age_s=found.age_s)
         except (Denied, Unavailable) as error:
             if isinstance(error, Denied):
@@ -342,6 +349,21 @@ class AuthorizationCache:
                 raise
             found = replace(stale, rate_limited=isinstance(error, Denied))
         return found
+
+    async def _from_source(
+        self, blob: BlobRef, credentials: Credentials, *, no_cache: bool
+    ) -> BlobPermission:
+        """A permission that is newer than the client's last denial here.
+
+        The seeders are asked again before the origin, which may serve only them.
+        """
+        check = self.source.recheck_blob if no_cache else self.source.check_blob
+        found = await check(blob, credentials)
+        if not await self.was_denied_within(blob, credentials, found.age_s):
+            return found
+        if no_cache or found.stale:
+            return await self.source.check_at_origin(blob, credentials)
+        return await self._from_source(blob, credentials, no_cache=True)
 
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
         """The cache key. A signed URL is a credential too, so its query is included."""

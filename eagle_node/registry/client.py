@@ -161,7 +161,7 @@ class RegistryClient(RegistryApi):
         resource = Resource(query.repository, query.path, subject, query.credentials)
         is_digest = looks_like_digest(query.reference)
         mirrored = replace(resource, mirrored_as="digest" if is_digest else "tag")
-        if query.no_cache:
+        if query.no_cache and not query.accepts_mirror:
             try:
                 return await self._manifest(query, resource)
             except Unavailable:

@@ -148,14 +148,16 @@ class Endpoints:
         """It tells another node whether both have the same URL for ``registry``."""
         return zlib.crc32(self._base_url(registry).encode(errors="replace"))
 
-    def is_outdated_for(self, registry: str, url_checksum: int | None) -> bool:
-        """Whether another node may have applied the URL that `note_next` has for ``registry``.
+    def require_current_url(self, registry: str, url_checksum: int | None = None) -> None:
+        """Raise `Unavailable` if a login may be only for the URL that `note_next` has.
 
-        Its passwords may then be only for the new server. None is a node that does not say its
-        ``url_checksum``. Another URL alone is no fault: each site may have its own way there.
+        It is not if it comes from a node with this node's ``url_checksum``. Another URL alone is no
+        fault: each site may have its own way to one registry.
         """
         own = self.url_checksum(registry)
-        return own != url_checksum and own != self._next.url_checksum(registry)
+        if own != url_checksum and own != self._next.url_checksum(registry):
+            when = "it does so when no pull runs"
+            raise Unavailable(f"it has not yet applied the new URL of {registry}; {when}")
 
     def allows(self, registry: str) -> bool:
         """Whether ``--only-configured-registries`` lets this node ask ``registry``."""

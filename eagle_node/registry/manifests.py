@@ -276,7 +276,7 @@ class ManifestCache:
             _MAX_RECENT, tag_ttl_s, clock=clock, kind=DocumentCache
         )
         """The source's last responses; a text is why a document is too large."""
-        self._in_flight = SingleFlight[tuple[bytes, bool, bool], Manifest]("manifest")
+        self._in_flight = SingleFlight[tuple[bytes, bool, bool, bool], Manifest]("manifest")
         self._written = ExpiringDict[tuple[Repository, str], None](
             _MAX_RECENT, _CHANGED_S, clock=clock
         )
@@ -316,7 +316,8 @@ class ManifestCache:
         recent = self._get_recent(key, query)
         if recent is not None and (found := await self._with_body(query, recent)):
             return found
-        flight = (key, _is_head(query), query.no_cache)
+        accepts_mirror = isinstance(query, ManifestQuery) and query.accepts_mirror
+        flight = (key, _is_head(query), query.no_cache, accepts_mirror)
         fresh = self._in_flight.run(flight, partial(self._fetch, key, query))
         stale = partial(self._stale, query)
         return await self.authorizations.wait(repository, fresh, stale, query.stale_after_s)
@@ -408,24 +409,27 @@ class ManifestCache:
 
     async def _ask_source(self, query: Query) -> tuple[Manifest, Sequence[str]]:
         """The source's answer, and the names under which it is stored."""
-        if isinstance(query, DocumentQuery):
-            found = await self._source.document(query)
-        else:
-            found = await self._revalidate(query) or await self._source.manifest(query)
-        if found.age_s and await self._was_denied_since(query, found):
-            found = await self._confirmed(query, found)
+        found = await self._from_source(query)
         if isinstance(query, DocumentQuery):
             return replace(found, digest=digest_of(found.body)), await query.references(found)
         return found, [] if query.is_digest else [query.reference]
 
-    async def _confirmed(self, query: Query, found: Manifest) -> Manifest:
-        """A new answer of the origin. It has the body of ``found`` if a HEAD confirms that."""
-        if isinstance(query, ManifestQuery) and not _is_head(query) and not found.stale:
-            with suppress(Denied):  # only the answer to a GET has the reason
-                head = await self._source.refetch(replace(query, method="HEAD"))
-                if head.digest is not None and head.digest == found.digest:
-                    return replace(found, age_s=head.age_s)
-        return await self._source.refetch(query)
+    async def _from_source(self, query: Query) -> Manifest:
+        """An answer that is newer than the client's last denial here.
+
+        The seeders are asked again before the origin, which may serve only them.
+        """
+        if isinstance(query, DocumentQuery):
+            found = await self._source.document(query)
+        else:
+            found = await self._revalidate(query) or await self._source.manifest(query)
+        if not (found.age_s and await self._was_denied_since(query, found)):
+            return found
+        if query.no_cache or found.stale:
+            return await self._source.fetch_at_origin(query)
+        if isinstance(query, ManifestQuery):
+            query = replace(query, accepts_mirror=True)
+        return await self._from_source(replace(query, no_cache=True))
 
     async def _was_denied_since(self, query: Query, found: Manifest) -> bool:
         """Whether the client was denied the repository, or the tag, after a seeder's answer."""

@@ -79,7 +79,7 @@ class RegistryGateway(RegistryApi):
         return await self.authorizations.check(blob, credentials)
 
     async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
-        """As `check_blob`, but the origin is asked in any case."""
+        """As `check_blob`, but its cache is bypassed."""
         self._require_served(blob.repository)
         return await self.authorizations.check(blob, credentials, no_cache=True)
 

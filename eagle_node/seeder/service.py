@@ -112,6 +112,7 @@ class SeederService(Struct, frozen=True):
             accept=call.accept,
             credentials=caller.credentials,
             no_cache=call.no_cache,
+            accepts_mirror=call.accepts_mirror,
         )
         found = await self.gateway_for(call.node_id).manifest(query)
         yield _manifest_reply(found, is_head=call.is_head)

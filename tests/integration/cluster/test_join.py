@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from eagle_node.api.client import ApiClient
+from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.cli.rotate import record_removal
 from eagle_node.cli.settings import SET_FILE, ConfigFiles
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -902,8 +902,7 @@ async def test_a_changed_key_file_ends_the_connections_of_the_removed_key(hosts:
 async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts: Hosts) -> None:
     former = hosts.site.registry
     slow = former.add_random(8 * MIB)
-    is_changed = asyncio.Event()
-    former.always(slow, Behaviour(rate=100_000, until=is_changed))
+    former.always(slow, Behaviour(rate=100_000))
     await hosts.run("a", "init")
     seeder = await hosts.start("a")
     await hosts.run("a", "config", "set", "--cluster", "registry", f"moved.test={former.url}")
@@ -931,9 +930,11 @@ async def test_a_busy_seeder_sends_nothing_to_the_former_url_of_a_registry(hosts
         for node in (seeder, same):
             await http.download(blob_url(node, cached).replace(NAME, "moved.test"), digest=cached)
         assert former.sent(cached) == MIB
-        is_changed.set()
         done = await until_value(partial(api.preheat_job, job.id), lambda now: now.state in ENDED)
-        assert [each.state for each in done.targets] == ["succeeded"], done
+        assert "has not yet applied the new URL" in done.error
+        async with ApiClient(seeder.api_url) as busy:
+            with pytest.raises(ApiRefused, match="has not yet applied the new URL"):
+                await busy.preheat(f"moved.test/{REPOSITORY}", login="Basic new")
     assert "Basic new" not in [each.headers.get("Authorization") for each in former.requests]
 
 

@@ -64,10 +64,28 @@ async def test_a_banned_host_pulls_through_its_seeder_also_after_a_refusal(tmp_p
         child = await here.node("child", *banning.flags, *seeder.pins, *key, "--tag-ttl=0")
         image = ScriptedImage(here.registry, "latest")
         await image.pull(seeder)
+        for blob in image.blobs:
+            assert (await http.request("HEAD", blob_url(child, blob))).status == 200
         await refusal(manifest_url(child, image.tag), status=403)
         await image.manifest(child, image.digest)
         await pull_blobs(child, image.blobs)
         assert len(banning.requests) <= 2, "only the tag is asked for there"
+
+
+async def test_a_refusal_does_not_take_a_tag_from_the_registrys_mirror(tmp_path: Path) -> None:
+    async def refuse(_: web.Request) -> web.Response:
+        return web.Response(status=401)
+
+    async with scripted_site(tmp_path) as here, scripted_origin(refuse) as origin:
+        table = f'name = "{NAME}"\nurl = "{origin.url}"\nmirror = [{{url = "{here.registry.url}"}}]'
+        config = write(tmp_path / "config.toml", f"[[registry]]\n{table}")
+        here.flags = ("--config", str(config), "--tag-ttl=1h", *cluster_key(tmp_path / "key"))
+        seeder = await here.node("seeder")
+        child = await here.node("child", *seeder.pins)
+        image = ScriptedImage(here.registry, "latest")
+        await image.pull(seeder)
+        await refusal(manifest_url(child, "mistyped"), status=401)
+        await image.pull(child)
 
 
 async def test_a_refusal_outlasts_a_restart_also_for_new_layers(tmp_path: Path) -> None:

@@ -79,10 +79,13 @@ def test_an_image_that_is_not_shared_is_logged_once_and_reported_until_that_expi
 
 
 @pytest.mark.parametrize(
-    ("reference", "count"), [(":sha256-{}.sig", 0), (":{}", 0), ("@sha256:{}", 1), (":v{}", 1)]
+    ("reference", "status", "count"),
+    [(":sha256-{}.sig", 404, 0), (":{}", 404, 0), (":{}", 500, 1), ("@sha256:{}", 404, 1)],
 )
-def test_missing_signatures_and_build_caches_are_not_reported(reference: str, count: int) -> None:
+def test_missing_signatures_and_build_caches_are_not_reported(
+    reference: str, status: int, count: int
+) -> None:
     reports = PullReports(EventLog())
     image = "r/a" + reference.format("a" * 64)
-    reports.note_failure(image, PullFailure("404", "correct its name"))
+    reports.note_failure(image, PullFailure(f"registry r answered {status} for manifest {image}"))
     assert len(reports.failed()) == count

@@ -363,16 +363,3 @@ async def test_client_credentials_and_signed_urls_need_a_cluster_key_and_the_log
 async def test_a_seeder_skips_the_seeders_that_rank_after_it() -> None:
     node = Node(own=0)
     assert (await node.resolve(), node.asked) == (FOUND, "d")
-
-
-@pytest.mark.parametrize(
-    ("answer", "expected", "asked"),
-    [(ALLOWED, ALLOWED, "1"), (BlobPermission(size=1, age_s=0.001), DIRECT, "1d")],
-    ids=["a new answer", "a cached one of release 0.3.0"],
-)
-async def test_a_recheck_takes_only_a_new_answer_of_a_seeder(
-    answer: Answer, expected: Answer, asked: str
-) -> None:
-    node = Node(answer)
-    assert await node.registry.recheck_blob(BLOB, NODE_CREDENTIALS) == expected
-    assert node.asked == asked

@@ -363,10 +363,10 @@ class BehindSeeder(Setup):
         self.response = replace(MANIFEST, age_s=age_s, stale=True)
         self.permission = BlobPermission(age_s=age_s, stale=True)
 
-    async def recheck_blob(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
+    async def check_at_origin(self, blob: BlobRef, credentials: Credentials) -> BlobPermission:
         raise DOWN
 
-    async def refetch(self, query: Query) -> Manifest:
+    async def fetch_at_origin(self, query: Query) -> Manifest:
         raise DOWN
 
 
@@ -419,18 +419,33 @@ async def test_a_long_ttl_of_tags_does_not_hide_a_push() -> None:
         assert await env.outcomes(TAG) == {"fresh"}
 
 
-async def test_a_head_confirms_a_seeders_answer_from_before_a_denial(env: Setup) -> None:
-    """Pull limits count GETs."""
+@pytest.mark.parametrize(
+    ("first", "second_age_s", "asked"),
+    [
+        (replace(MANIFEST, age_s=2), 0, ["seeder", "seeder without its cache"]),
+        (replace(MANIFEST, age_s=2), 2, ["seeder", "seeder without its cache", "origin"]),
+        (replace(MANIFEST, age_s=2, stale=True), 0, ["seeder", "origin"]),
+    ],
+    ids=["cached", "a seeder of release 0.3.0", "stale"],
+)
+async def test_a_seeders_answer_from_before_a_denial_is_asked_for_again(
+    env: Setup, first: Manifest, second_age_s: float, asked: list[str]
+) -> None:
+    """The registry's mirrors may answer that too: the registry may refuse all nodes."""
 
-    class Origin(Setup):
-        async def refetch(self, query: Query) -> Manifest:
-            assert isinstance(query, ManifestQuery)
-            self.methods.append(f"{query.method} at the origin")
-            return replace(MANIFEST, body=b"")
+    class Seeder(Setup):
+        async def manifest(self, query: ManifestQuery) -> Manifest:
+            if query.reference == "mistyped":
+                raise denied(401)
+            assert query.accepts_mirror == query.no_cache
+            self.methods.append("seeder without its cache" if query.no_cache else "seeder")
+            return replace(MANIFEST, age_s=second_age_s) if query.no_cache else first
 
-    env = Origin(env.store)
-    env.error = denied(401)
+        async def fetch_at_origin(self, query: Query) -> Manifest:
+            self.methods.append("origin")
+            return MANIFEST
+
+    env = Seeder(env.store)
     assert await env.outcomes(replace(TAG, reference=Tag("mistyped"))) == {401}
-    env.error, env.response = None, replace(MANIFEST, age_s=2)
     assert (await env.get(TAG)).body == MANIFEST.body
-    assert env.methods == ["GET", "GET", "HEAD at the origin"]
+    assert env.methods == asked
