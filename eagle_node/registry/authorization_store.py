@@ -135,7 +135,7 @@ class AuthorizationStore(AnswerStore):
                 self._wake.set()
         latest = self._rows(tuple[float], "SELECT decided_at FROM refusal ORDER BY 1 DESC LIMIT 1")
         for (decided_at,) in await self._optional.attempt(latest, is_read=True) or ():
-            self._last_denial_before_start = decided_at
+            self._last_denial_before_start = min(decided_at, self._clock())
         self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
         return self
 
@@ -229,6 +229,8 @@ class AuthorizationStore(AnswerStore):
         self._pending = {}
 
         def work(connection: sqlite3.Connection) -> sqlite3.Cursor:
+            has_denial = any(isinstance(resource, Scope) for resource, _ in pending)
+            _remove_future(connection, self._clock(), has_denial=has_denial)
             ((latest,),) = connection.execute("SELECT coalesce(max(decided_at), 0) FROM permission")
             for (resource, identity), (at, size) in pending.items():
                 name = self._row_key(resource, identity)
@@ -285,6 +287,20 @@ class AuthorizationStore(AnswerStore):
         if raw not in self._password_hashes:
             self._password_hashes[raw] = hashlib.scrypt(raw, salt=self._secret, **_SCRYPT)
         return self._password_hashes[raw]
+
+
+def _remove_future(connection: sqlite3.Connection, now: float, *, has_denial: bool) -> None:
+    """Undo what a clock that was ahead has left, if a denial is or would be dated that late.
+
+    No new permission would count until then. Otherwise all stays: this clock may be behind.
+    """
+    limit = now + CLOCK_SLACK_S
+    found = connection.execute("SELECT 1 FROM refusal WHERE decided_at > ?", (limit,)).fetchone()
+    if has_denial:
+        connection.execute("DELETE FROM permission WHERE decided_at > ?", (limit,))
+    if found:  # at its new time it would no longer end the later permissions
+        connection.execute("DELETE FROM permission WHERE decided_at >= ?", (now,))
+        connection.execute("UPDATE refusal SET decided_at = ? WHERE decided_at > ?", (now, limit))
 
 
 class _KeyFile:

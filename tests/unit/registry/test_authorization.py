@@ -352,6 +352,29 @@ async def test_a_denial_ends_earlier_permissions_also_if_the_clock_was_set_back(
             assert await store.get(ELSEWHERE, TOKEN) is not None
 
 
+@pytest.mark.parametrize("is_denied_while_ahead", [False, True])
+async def test_a_clock_that_was_ahead_prolongs_no_denial(
+    env: Setup, is_denied_while_ahead: bool
+) -> None:
+    year_s = 365 * 86400
+    async with env.store() as store:
+        env.now += year_s
+        store.allowed(SIBLING, TOKEN)
+        assert await store.get(SIBLING, TOKEN) is not None
+        if is_denied_while_ahead:
+            store.revoke(BLOB, TOKEN, with_repository=True)
+            assert await store.get(SIBLING, TOKEN) is None
+        env.now -= year_s
+        if not is_denied_while_ahead:
+            store.revoke(BLOB, TOKEN, with_repository=True)
+            assert await store.get(BLOB, TOKEN) is None
+        env.now += 1
+        store.allowed(BLOB, TOKEN)
+        assert await store.get(BLOB, TOKEN) is not None
+        env.now += year_s
+        assert await store.get(SIBLING, TOKEN) is None
+
+
 async def test_a_permission_that_cannot_be_written_ends_no_other(env: Setup) -> None:
     abort = "CREATE TRIGGER full BEFORE INSERT ON permission BEGIN SELECT RAISE(ABORT, ''); END"
     async with env.store() as store:
