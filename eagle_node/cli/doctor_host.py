@@ -334,7 +334,10 @@ def check_secrets(
     path = config.data_dir / local_ca.FILE_NAME
     remedy = f"eagle-node ca init --replace --data-dir {config.data_dir}, and ca trust"
     try:
-        if authority := local_ca.load(path):
+        authority = local_ca.load(path)
+        if authority and (problem := authority.why_not_yet_valid(now)):
+            yield error("local CA", f"{path} {problem}", f"{SET_CLOCK}; or else {remedy}")
+        elif authority:
             yield _expiry("local CA", path, authority.expires, now, remedy)
     except EagleError as failure:
         yield error("local CA", str(failure), remedy)

@@ -30,10 +30,9 @@ _VALID = (
     datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC),
     datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC),
 )
-"""No expiry (RFC 5280 4.1.2.5), so a node with a wrong clock can still connect.
-
-Trust ends when the key is removed from the ring.
-"""
+"""No expiry (RFC 5280 4.1.2.5). Trust ends when the key is removed from the ring."""
+_NO_CHECK_TIME = 0x200000
+"""OpenSSL's ``X509_V_FLAG_NO_CHECK_TIME``. With it, a host that has started in 1970 connects."""
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 """Order of the group of P-256 (NIST SP 800-186, 3.2.1.3)."""
 _SCALAR_BYTES = 40
@@ -257,6 +256,7 @@ class NodeIdentity:
             context = MemberContext(protocol)
             context.connections = self.connections
             context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags |= _NO_CHECK_TIME
             context.load_verify_locations(cadata=self.trusted.decode())
             if alpn:
                 context.set_alpn_protocols([alpn])

@@ -52,6 +52,8 @@ _MAC_BYTES = 16
 _CRC_BYTES = 4
 _JOIN_BYTES = 1 << 20
 """What a join costs until its token is read: a TLS context, and the buffers of asyncio."""
+_MIN_TIME = datetime(2025, 1, 1, tzinfo=UTC).timestamp()
+"""No release is older, so a clock that says less was never set."""
 _TIMEOUT_S = 10.0
 _RETRY_PAUSES_S = (0.5, 1.0, 2.0)
 
@@ -102,14 +104,17 @@ class JoinToken:
     @property
     def expiry(self) -> str:
         """`expires_at` for people."""
-        return f"{datetime.fromtimestamp(self.expires_at, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        return _format_time(self.expires_at)
 
     def check(self, keys: KeyRing, now: float) -> None:
         """Raise `UsageError` unless the token admits a host to the cluster of ``keys``."""
         if not hmac.compare_digest(JoinToken.issue(keys, self.expires_at).text, self.text):
             raise UsageError(f"the join token is wrong; {NEW_TOKEN}")
+        clock = f"the member's clock says {_format_time(now)}"
+        if now < _MIN_TIME:
+            raise UsageError(f"{clock}, so no token would expire; set it, or ask another host")
         if now >= self.expires_at:
-            raise UsageError(f"the join token expired at {self.expiry}; {NEW_TOKEN}")
+            raise UsageError(f"the join token expired at {self.expiry}, and {clock}; {NEW_TOKEN}")
 
     def is_issuer_of(self, certificate: bytes) -> bool:
         """Whether the token's CA has signed ``certificate`` (DER)."""
@@ -125,6 +130,10 @@ class JoinToken:
         except (InvalidSignature, InvalidVersion, ValueError):
             return False
         return True
+
+
+def _format_time(unix_s: float) -> str:
+    return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _with_crc(raw: bytes) -> bytes:

@@ -23,6 +23,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
+
 from eagle_node.common.errors import EagleError, UsageError
 from eagle_node.common.files import exists, file_version, write_atomically
 from eagle_node.common.net import Address, parse_address, parse_ip
@@ -64,9 +66,21 @@ class LocalCa(KeyPair):
         return self.certificate.fingerprint(SHA256()).hex(":").upper()
 
     @property
+    def begins(self) -> datetime.datetime:
+        """The start of the certificate's validity, in UTC."""
+        return self.certificate.not_valid_before_utc
+
+    @property
     def expires(self) -> datetime.datetime:
         """The end of the certificate's validity, in UTC."""
         return self.certificate.not_valid_after_utc
+
+    def why_not_yet_valid(self, now: datetime.datetime) -> str:
+        """Empty, unless the clock is behind, or was ahead when the CA was made."""
+        if now >= self.begins:
+            return ""
+        when = f"{self.begins:%Y-%m-%d %H:%M} UTC"
+        return f"is valid only from {when}, and this host's clock says {now:%Y-%m-%d %H:%M}"
 
     @property
     def hosts(self) -> Sequence[str] | None:
@@ -223,6 +237,13 @@ EXPIRES_SOON = datetime.timedelta(days=60)
 _MAX_CONTEXTS = 256
 
 
+class _HostContext(Struct, frozen=True):
+    context: ssl.SSLContext
+    issued_at: datetime.datetime
+    """It is renewed too if the clock is set back before this time."""
+    renew_at: datetime.datetime
+
+
 class HostCertificates:
     """Server TLS contexts for intercepted hosts, each with a certificate from ``ca``.
 
@@ -232,8 +253,7 @@ class HostCertificates:
     def __init__(self, ca: LocalCa) -> None:
         self.ca = ca
         self._key: EllipticCurvePrivateKey | None = None
-        self._contexts = BoundedDict[str, tuple[ssl.SSLContext, datetime.datetime]](_MAX_CONTEXTS)
-        """Each host's context, and when it is renewed."""
+        self._contexts = BoundedDict[str, _HostContext](_MAX_CONTEXTS)
 
     def context(self, host: str, *, now: datetime.datetime | None = None) -> ssl.SSLContext:
         """The HTTP/1.1 server context for ``host``, a lower-case name or an IP address.
@@ -241,14 +261,13 @@ class HostCertificates:
         A client whose SNI is another host gets an alert. A client without SNI is accepted.
         """
         now = now or datetime.datetime.now(datetime.UTC)
-        context, renew_at = self._contexts.get(host, (None, now))
-        if context is None or now >= renew_at:
+        known = self._contexts.get(host)
+        if known is None or not known.issued_at <= now < known.renew_at:
             end = min(now + HOST_VALID_FOR, self.ca.expires)
-            start = max(now - CLOCK_SKEW, self.ca.certificate.not_valid_before_utc)
-            context = self._make(host, (start, end))
-            renew_at = end - _RENEW_BEFORE
-        self._contexts[host] = context, renew_at
-        return context
+            start = max(now - CLOCK_SKEW, self.ca.begins)
+            known = _HostContext(self._make(host, (start, end)), now, end - _RENEW_BEFORE)
+        self._contexts[host] = known
+        return known.context
 
     def _make(
         self, host: str, valid: tuple[datetime.datetime, datetime.datetime]
@@ -312,7 +331,11 @@ class LocalCaFile:
                 "Docker trusts the local CA only for other registries",
                 f"to add this one: eagle-node mirror install --https-proxy --registry {name}",
             )
-        if datetime.datetime.now(datetime.UTC) >= certificates.ca.expires:
+        now = datetime.datetime.now(datetime.UTC)
+        if problem := certificates.ca.why_not_yet_valid(now):
+            remedy = f"set the clock, or else make a new one: {self._command('init')}"
+            raise CannotIntercept(f"the local CA {problem}", remedy)
+        if now >= certificates.ca.expires:
             problem = "has expired"
         elif not certificates.ca.permits(host):
             problem = "was made for other hosts"

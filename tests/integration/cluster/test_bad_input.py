@@ -15,7 +15,7 @@ from tests.support.node import DEFAULT_PORT, EAGLE_NODE, Node, cluster_key, eagl
 from tests.support.process import run
 from tests.support.waiting import until, until_value
 
-YEARS_AGO = ("env", "FAKETIME_DONT_FAKE_MONOTONIC=1", "faketime", "-f", "-6000d", *EAGLE_NODE)
+IN_1970 = ("env", "FAKETIME_DONT_FAKE_MONOTONIC=1", "faketime", "1970-01-02", *EAGLE_NODE)
 Start = Callable[..., Awaitable[Node]]
 
 
@@ -66,16 +66,16 @@ async def test_a_silent_join_address_is_logged_once_and_retried(start: Start) ->
 
 @pytest.mark.parametrize("wrong", [pytest.param("a", marks=pytest.mark.slow), "b"])
 async def test_a_clock_in_the_past(wrong: str, start: Start, tmp_path: Path) -> None:
-    """Encrypted gossip, TLS and leases work with wall clocks that are 16 years apart.
+    """Encrypted gossip, TLS and leases work with a wall clock that was never set.
 
     The node with the wrong clock either creates the cluster or joins it.
     """
     key, nodes = cluster_key(tmp_path / "key"), {}
     for name in "ab":
-        program = YEARS_AGO if name == wrong else EAGLE_NODE
+        program = IN_1970 if name == wrong else EAGLE_NODE
         nodes[name] = await start(name, *key, join="a", program=program)
     await until_converged(*nodes.values())
-    assert any(line.startswith("201") for line in nodes[wrong].log().splitlines())
+    assert any(line.startswith("1970") for line in nodes[wrong].log().splitlines())
 
 
 @pytest.mark.slow

@@ -21,14 +21,20 @@ from eagle_node.security.join import JoinToken, Welcome, answer_join, request_jo
 
 KEY = KeyRing(primary=b"k" * 32)
 OTHER = KeyRing(primary=b"o" * 32, others=(KEY.primary,))
-TOKEN = JoinToken.issue(KEY, 1000)
+EXPIRES_AT = 1_800_000_000
+TOKEN = JoinToken.issue(KEY, EXPIRES_AT)
 
 
 def test_a_token_is_valid_until_it_expires() -> None:
     token = JoinToken.parse(TOKEN.text)
-    token.check(KEY, 999.9)
-    with pytest.raises(UsageError, match="expired at 1970-01-01 00:16:40 UTC"):
-        token.check(KEY, 1000)
+    token.check(KEY, EXPIRES_AT - 0.1)
+    with pytest.raises(UsageError, match=r"expired at 2027-01-15 08:00:00 UTC, .* says 2027-01-15"):
+        token.check(KEY, EXPIRES_AT)
+
+
+def test_a_member_whose_clock_was_never_set_admits_nobody() -> None:
+    with pytest.raises(UsageError, match="clock says 1970-01-01 00:16:40 UTC"):
+        TOKEN.check(KEY, 1000)
 
 
 def test_a_token_cannot_be_extended_and_ends_with_its_key() -> None:

@@ -105,6 +105,18 @@ def test_certificates_are_cached_and_renewed_before_they_expire() -> None:
     assert shake_hands(certificates, "ghcr.io")
 
 
+def test_a_certificate_is_renewed_after_the_clock_was_set_back() -> None:
+    certificates = HostCertificates(new_ca("ghcr.io"))
+    certificates.context("ghcr.io", now=NOW + datetime.timedelta(days=365))
+    assert shake_hands(certificates, "ghcr.io")
+
+
+async def test_a_ca_from_the_future_is_not_used(path: Path) -> None:
+    local_ca.save(made := local_ca.create(["ghcr.io"], now=NOW + datetime.timedelta(days=9)), path)
+    local_ca.mark_trusted(made, path)
+    assert "and this host's clock says" in await why_unusable(LocalCaFile(path))
+
+
 def test_the_certificate_cache_is_bounded() -> None:
     """A wildcard matches an unlimited number of names."""
     certificates = HostCertificates(new_ca("example.com"))
