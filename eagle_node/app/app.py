@@ -35,10 +35,10 @@ from eagle_node.app.reload import Refusal, Reloader, alone, check_usable, is_rem
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.catalog.service import ImportService
 from eagle_node.common import yamux
-from eagle_node.common.budget import free_garbage
+from eagle_node.common.budget import free_garbage, renew_budget
 from eagle_node.common.errors import StartError, UsageError
 from eagle_node.common.files import write_atomically
-from eagle_node.common.http_server import csrf_middleware
+from eagle_node.common.http_server import csrf_middleware, forget_handlers
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import Address, end_lost_connections, is_loopback
 from eagle_node.common.tasks import failed_tasks
@@ -117,6 +117,7 @@ async def run_node(
         while True:
             async with AsyncExitStack() as stack:
                 failed_tasks.set({})
+                renew_budget()
                 parts = Parts(config, stack, listeners)
                 reloader = Reloader(parts, partial(load, None), loaded, reload_error, refusal)
                 clones = CloneWatch(parts, may_replace=may_replace_id)
@@ -132,6 +133,7 @@ async def run_node(
                     former = None
                 else:
                     ready(reloader, parts.listeners)
+                    stack.enter_context(_short_collections())  # the former node is garbage now
                     if is_rebuilt:  # a SIGHUP may have reached the former node after its end
                         parts.work["reload"] = reloader.follow
                     await _work(parts, clones.until_replaced, reloader.until_rebuild)
@@ -175,7 +177,6 @@ async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         log.warning("cannot write %s: %s; trying again", ports_file, error.strerror)
         parts.work["ports file"] = partial(retry_write, write_ports)
     _log_start(parts)
-    parts.stack.enter_context(_short_collections())
 
 
 def _kept_listeners(parts: Parts, config: Config) -> dict[str, socket.socket]:
@@ -573,6 +574,7 @@ def _short_collections() -> Iterator[None]:
                 gc.set_threshold(young, middle, old + int(excess_s * _GC_DELAY))
             began = thread_time()
 
+    forget_handlers()
     free_garbage()
     gc.freeze()
     gc.enable()

@@ -551,6 +551,11 @@ def current_budget() -> Budget:
     return _budgets[loop]
 
 
+def renew_budget() -> None:
+    """Give the running loop a new budget. The claims of a former node's caches keep it alive."""
+    _budgets.pop(asyncio.get_running_loop(), None)
+
+
 class DocumentCache[K, V](MutableMapping[K, V]):
     """A `BoundedDict` for what other hosts have sent. Its texts are charged to `Budget.documents`.
 

@@ -23,7 +23,7 @@ from functools import lru_cache, partial
 from itertools import count
 from typing import Any
 
-from aiohttp import typedefs, web
+from aiohttp import typedefs, web, web_app
 
 from eagle_node.common import clock, yamux
 from eagle_node.common.accepted import (
@@ -492,6 +492,15 @@ async def _next_connection(listener: socket.socket) -> socket.socket:
             accepted.setblocking(False)
             return accepted
         await wait_readable(listener)
+
+
+def forget_handlers() -> None:
+    """Let the applications of closed servers be collected, with all that their handlers refer to.
+
+    aiohttp 3.14 keeps the last 1,024 handlers that have middlewares, for the whole process.
+    """
+    if (cached := getattr(web_app, "_cached_build_middleware", None)) is not None:
+        cached.cache_clear()
 
 
 def csrf_error(

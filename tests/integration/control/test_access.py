@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 from contextlib import aclosing, closing
 from functools import partial
 from pathlib import Path
@@ -130,6 +131,40 @@ async def test_a_cache_size_below_the_pins_holds_up_no_other_change(tmp_path: Pa
         node.process.signal(signal.SIGHUP)
         status = await node.until_status(lambda now: now["cache"]["limit_bytes"] == 10**6)
         assert "cache-size is not applied" not in str(status["problems"])
+
+
+COUNTS_NODES = """
+import gc, runpy, signal, sys
+
+def count(*_):
+    gc.collect()
+    gc.unfreeze()
+    found = sum(type(each).__name__ == "Parts" for each in gc.get_objects())
+    print(f"nodes in memory: {found}.", file=sys.stderr, flush=True)
+
+signal.signal(signal.SIGUSR1, count)
+runpy.run_module("eagle_node", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize("is_elected", [False, True], ids=["alone", "elected"])
+async def test_a_node_that_starts_again_frees_its_former_parts(
+    tmp_path: Path, is_elected: bool
+) -> None:
+    """Each has the names of all cached blobs and images."""
+    file = write(tmp_path / "config.toml", "")
+    flags = (*ELECTED, *cluster_key(tmp_path / "key")) if is_elected else ()
+    async with scripted_site(tmp_path, f"--config={file}", *flags) as here:
+        node = await here.node("a", program=(sys.executable, "-c", COUNTS_NODES))
+        for count in (2, 3):
+            await pull_blob(node, here.registry.add_random(MIB, seed=count))
+            write(file, f"tag-ttl = {count}")
+            node.process.signal(signal.SIGHUP)
+            await node.until_logged("advertising", count=count)
+            await node.status()
+        node.process.signal(signal.SIGUSR1)
+        await node.until_logged("nodes in memory")
+        assert "nodes in memory: 1." in node.log()
 
 
 async def test_a_change_of_the_registries_waits_for_the_running_pull(tmp_path: Path) -> None:
