@@ -72,6 +72,7 @@ _SCHEMA = (
     "CREATE INDEX permission_decided ON permission (decided_at)",
     "CREATE TABLE refusal (name BLOB PRIMARY KEY, decided_at REAL NOT NULL) WITHOUT ROWID",
 )
+_INDEX_REFUSALS = ("CREATE INDEX refusal_decided ON refusal (decided_at)",)
 _REFUSE = (
     "INSERT INTO refusal VALUES (?, max(?, ?)) ON CONFLICT (name) DO UPDATE SET"
     " decided_at = max(excluded.decided_at, decided_at)"
@@ -93,7 +94,7 @@ class AuthorizationStore(AnswerStore):
     ``limit_s`` are deleted.
     """
 
-    MIGRATIONS = (_SCHEMA,)
+    MIGRATIONS = (_SCHEMA, _INDEX_REFUSALS)
     FORGET = ("DELETE FROM permission",)
 
     def __init__(
@@ -245,7 +246,7 @@ class AuthorizationStore(AnswerStore):
                         ", size = coalesce(excluded.size, size)",
                         (name, at, size, self._clock()),
                     )
-            oldest = max(self._clock() - self._limit_s, self._failed_at)
+            oldest = max(self._clock() - self._limit_s, self._failed_at, _last_kept(connection))
             connection.execute(
                 "DELETE FROM permission WHERE decided_at < ? OR name IN"
                 " (SELECT name FROM permission ORDER BY decided_at DESC LIMIT -1 OFFSET ?)",
@@ -287,6 +288,13 @@ class AuthorizationStore(AnswerStore):
         if raw not in self._password_hashes:
             self._password_hashes[raw] = hashlib.scrypt(raw, salt=self._secret, **_SCRYPT)
         return self._password_hashes[raw]
+
+
+def _last_kept(connection: sqlite3.Connection) -> float:
+    """The time of the oldest of `MAX_PERMISSIONS` refusals. Older permissions go with the rest."""
+    query = "SELECT decided_at FROM refusal ORDER BY 1 DESC LIMIT 1 OFFSET ?"
+    row = connection.execute(query, (MAX_PERMISSIONS - 1,)).fetchone()
+    return row[0] if row else -math.inf
 
 
 def _remove_future(connection: sqlite3.Connection, now: float, *, has_denial: bool) -> None:

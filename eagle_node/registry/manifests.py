@@ -44,9 +44,11 @@ MAX_BYTES = 256 << 20
 _MIN_BYTES = 16 << 20
 _MAX_TAGS = 250_000
 """A repository of 100,000 files that cannot be listed has one or two for each."""
+_TAG_BYTES = 512
+"""A longer row counts as several tags, because clients choose its length by ``Accept``."""
 _MAX_QUEUED = 4
 _MAX_RESPONSES = 32
-"""Stored responses that are read per tag. Runtimes send different ``Accept`` headers."""
+"""Responses that are stored per tag. Runtimes send different ``Accept`` headers."""
 
 
 def manifest_bytes(cache_limit: int) -> int:
@@ -184,12 +186,23 @@ class ManifestStore(AnswerStore):
         """Store a tag's digest for one set of accepted media types."""
         accepts = " ".join(sorted(result.accepts))
         row = (repository.registry, repository.name, tag, accepts, result.digest, result.media_type)
+        weight = 1 + sum(map(len, row)) // _TAG_BYTES
         insert = (
             "INSERT OR REPLACE INTO tag_answer"
-            " SELECT ?, ?, ?, ?, ?, ?, coalesce(max(used), 0) + 1 FROM tag_answer"
+            " SELECT ?, ?, ?, ?, ?, ?, coalesce(max(used), 0) + ? FROM tag_answer"
+        )
+        trim = (
+            "DELETE FROM tag_answer WHERE used IN (SELECT used FROM tag_answer"
+            " WHERE registry = ? AND repository = ? AND tag = ? ORDER BY +used DESC"
+            " LIMIT -1 OFFSET ?)"
         )
         evict = "DELETE FROM tag_answer WHERE used <= (SELECT max(used) FROM tag_answer) - ?"
-        write = partial(self._execute, (insert, [row]), (evict, [(_MAX_TAGS,)]))
+        write = partial(
+            self._execute,
+            (insert, [(*row, weight)]),
+            (trim, [(*row[:3], _MAX_RESPONSES)]),
+            (evict, [(_MAX_TAGS,)]),
+        )
         await self._in_turn(repository.registry, write)
         for callback in self.on_tag:
             callback(repository, tag, result.digest)

@@ -11,7 +11,11 @@ import pytest
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.values import digest_of
 from eagle_node.registry.authorization import AuthorizationCache
-from eagle_node.registry.authorization_store import CLOCK_SLACK_S, AuthorizationStore
+from eagle_node.registry.authorization_store import (
+    CLOCK_SLACK_S,
+    MAX_PERMISSIONS,
+    AuthorizationStore,
+)
 from eagle_node.registry.credentials import (
     ANONYMOUS,
     NODE_CREDENTIALS,
@@ -373,6 +377,20 @@ async def test_a_clock_that_was_ahead_prolongs_no_denial(
         assert await store.get(BLOB, TOKEN) is not None
         env.now += year_s
         assert await store.get(SIBLING, TOKEN) is None
+
+
+async def test_old_denials_are_dropped_with_the_permissions_that_they_ended(env: Setup) -> None:
+    async with env.store() as store:
+        store.allowed(BLOB, TOKEN)
+        assert await store.get(BLOB, TOKEN) is not None
+        env.now += 1
+        store.revoke(SIBLING, TOKEN, with_repository=True)
+        env.now += 1
+        for number in range(MAX_PERMISSIONS):
+            store.revoke(SIBLING, ClientCredentials(f"Bearer {number}"), with_repository=True)
+        assert await store.get(BLOB, TOKEN) is None
+        query = "SELECT count(*) FROM refusal"
+        assert await store.read(lambda db: db.execute(query).fetchone()) == (MAX_PERMISSIONS,)
 
 
 async def test_a_permission_that_cannot_be_written_ends_no_other(env: Setup) -> None:

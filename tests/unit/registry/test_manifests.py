@@ -290,6 +290,17 @@ async def test_the_store_evicts_by_lru_and_skips_oversized_manifests(tmp_path: P
     assert path.stat().st_size < 8 * MIB
 
 
+async def test_clients_cannot_fill_the_disk_with_long_accept_headers(tmp_path: Path) -> None:
+    path = tmp_path / "manifests.sqlite"
+    async with ManifestStore(path) as store:
+        for number in range(300):
+            accepts = frozenset(f"{number}/{part}{'x' * 240}" for part in range(32))
+            await store.tag(REPOSITORY, "latest", TagResponse(DIGEST, "", accepts))
+        newest, *_ = await store.tagged(REPOSITORY, "latest")
+        assert newest.accepts == accepts
+    assert path.stat().st_size < MIB
+
+
 async def test_a_put_takes_no_more_steps_in_a_store_with_many_manifests() -> None:
     steps: list[None] = []
     counts = []
