@@ -7,8 +7,8 @@
 The header is a line: a CRC-32, and JSON. A verified blob has the checksum of its hashes there. In a
 partial one a missing piece has zeros for its hash.
 
-Nothing is ever flushed. Each piece is verified when it is read, so what a power loss has taken is a
-miss like any other damage.
+Only replicas of imports are flushed. Each piece is verified when it is read, so what a power loss
+has taken of other blobs is a miss like any other damage.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from eagle_node.cache.disk import PROCESS_LIMITS, Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
 from eagle_node.common import json
 from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded, Unavailable
-from eagle_node.common.files import memory_file
+from eagle_node.common.files import memory_file, sync_directory, sync_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore, TableStore
@@ -413,6 +413,8 @@ def _inspect(directory: str, digest: Digest) -> tuple[int, StoredBlob]:
             raise ValueError("no data")
         return data.st_mtime_ns, StoredBlob(digest, data.st_size, UNKNOWN, True, data.st_size)
     is_verified = header.checksum is not None
+    if is_verified and header.size and not data.st_size:
+        raise ValueError("no data")
     if header.format != FORMAT and not is_verified:
         raise ValueError("a partial blob of another format")
     stored = header.size if is_verified else min(header.size, data.st_blocks * 512)
@@ -434,6 +436,17 @@ def is_deleted(disk: Disk, path: Path) -> bool:
         except FileNotFoundError:
             return True
     return False
+
+
+def sync(directory: Path) -> None:
+    """Make the blob in ``directory`` outlast a power loss. Raises `DiskFailure`."""
+    try:
+        for name in (DATA, _HASHES):
+            sync_file(directory / name)
+    except OSError as error:
+        raise DiskFailure(f"cannot sync {directory}: {error.strerror}") from error
+    for each in (directory, directory.parent):
+        sync_directory(each)
 
 
 def save_uses(disk: Disk, root: Path, used_ns: Mapping[Digest, int]) -> None:
@@ -481,3 +494,4 @@ class CacheIndex(TableStore):
         add = "INSERT OR IGNORE INTO pinned VALUES (?)"
         remove = "DELETE FROM pinned WHERE digest = ?"
         await self._execute((add if pinned else remove, [(digest,) for digest in digests]))
+        await self.sync()

@@ -228,6 +228,14 @@ class Space:
         """
         self._inventory.set_replicas(digests)
 
+    async def sync(self, digests: Iterable[Digest]) -> None:
+        """Make verified blobs outlast a power loss. Raises `DiskFailure` or `Overloaded`.
+
+        A large blob may take minutes, so that does not count as a stall of the disk.
+        """
+        for digest in digests:
+            await start_thread(files.sync, self._directory(digest))
+
     def note_use(self, digest: Digest) -> None:
         """Make a verified blob the last one to be evicted."""
         if digest in self._blobs:

@@ -281,7 +281,7 @@ class Replicas:
         if content not in self._wanted:
             return ReplicaState("failed", "it was removed or replaced meanwhile")
         is_held = content in self._catalog.held and content not in self._unverified
-        if is_held and self._is_whole(content):
+        if is_held and self._is_whole(content) and content not in self._copies:
             return _HELD
         if (failure := self._failures.get(content)) and monotonic() < failure.retry_at:
             failure.retry_at = min(failure.retry_at, monotonic() + _RETRY_S)
@@ -307,6 +307,7 @@ class Replicas:
                         await copy_external(self._cache, blob.digest, IMPORTED)
                     if missing := missing_blobs(self._cache, blobs):
                         raise Unavailable(f"its cache has not kept {missing[0]}")
+                    await self._cache.space.sync(blobs)
                     await self._catalog.set_held(imported.id, is_held=True)
                     self.wake()
         except EagleError as error:

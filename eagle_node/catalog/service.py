@@ -123,6 +123,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 self._check_room(blobs)
                 await self._receive(body, blobs, added)
                 await self._require_all(body, blobs)
+                await self.cache.space.sync(blobs)
                 await self.catalog.add(contents, count)
             finally:  # a caller may also go away just after the catalog has changed
                 contents_now = (each.content for each in self.catalog.imported.values())

@@ -63,8 +63,8 @@ def write_atomically(
     """Replace a file atomically. An `OSError` names ``path``, and leaves the old file unchanged.
 
     The file gets the user and group of ``owner`` if this process is root. A ``template`` file gives
-    it its owner, mode and extended attributes (SELinux labels). With ``is_durable`` it is synced
-    before the rename. Several writers of one file need `locked_directory`.
+    it its owner, mode and extended attributes (SELinux labels). With ``is_durable`` it outlasts a
+    power loss. Several writers of one file need `locked_directory`.
     """
     part = partial_file(path)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -89,6 +89,23 @@ def write_atomically(
         with suppress(OSError):
             part.unlink()
         raise OSError(error.errno, error.strerror, str(path)) from error
+    if is_durable:
+        sync_directory(path.parent)
+
+
+def sync_file(path: Path) -> None:
+    """Return once the content of ``path`` outlasts a power loss. Raises `OSError`."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def sync_directory(path: Path) -> None:
+    """Make its new, renamed and deleted entries outlast a power loss, if the file system can."""
+    with suppress(OSError):
+        sync_file(path)
 
 
 @contextmanager

@@ -181,6 +181,11 @@ class Database:
             return await self._first.read(work)
         return await self._result(self._in_thread(partial(self._run, work)))
 
+    async def sync(self) -> None:
+        """Make the writes so far outlast a power loss, if the disk allows that."""
+        with suppress(Unavailable):
+            await self.read(lambda connection: connection.execute("PRAGMA wal_checkpoint").close())
+
     async def _result[T](self, queued: asyncio.Future[T]) -> T:
         try:
             return await queued

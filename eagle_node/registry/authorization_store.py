@@ -117,6 +117,7 @@ class AuthorizationStore(AnswerStore):
         """When a revocation was last not written. It may concern any earlier permission."""
         self._saved_failed_at = -math.inf
         """The one that the key file has."""
+        self._has_unsynced_revocation = False
         self._last_denial_before_start = -math.inf
         self._password_hashes = BoundedDict[bytes, bytes](1024)
         """Only the database thread uses them."""
@@ -223,6 +224,9 @@ class AuthorizationStore(AnswerStore):
             await asyncio.sleep(_BATCH_S)
             await self._flush()
             await self._save_failure()
+            if self._has_unsynced_revocation:
+                self._has_unsynced_revocation = False
+                await self.sync()
 
     async def _flush(self) -> None:
         self._wake.clear()
@@ -258,9 +262,11 @@ class AuthorizationStore(AnswerStore):
         has_revocation = any(
             at is None or isinstance(resource, Scope) for (resource, _), (at, _) in pending.items()
         )
+        if has_revocation:
+            self._has_unsynced_revocation = True
+            self._wake.set()
         if has_failed and has_revocation:
             self._failed_at = max(self._failed_at, self._clock())
-            self._wake.set()
 
     async def _save_failure(self) -> None:
         """Write a new `_failed_at`. No request waits for that, because the disk may stall."""
@@ -336,7 +342,7 @@ class _KeyFile:
                     return found[:_KEY_SIZE], int.from_bytes(found[_KEY_SIZE:]) / 1000
                 set_aside(path, f"it has {len(found)} bytes instead of {_KEY_SIZE}")
             secret = secrets.token_bytes(_KEY_SIZE)
-            write_atomically(path, secret, mode=0o600)
+            write_atomically(path, secret, mode=0o600, is_durable=True)
         except OSError as error:
             raise StartError(f"cannot use {path}: {error.strerror}") from error
         return secret, 0.0

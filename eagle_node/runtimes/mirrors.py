@@ -12,7 +12,13 @@ from typing import Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from eagle_node.common.files import exists, is_directory, is_regular_file, write_atomically
+from eagle_node.common.files import (
+    exists,
+    is_directory,
+    is_regular_file,
+    sync_directory,
+    write_atomically,
+)
 from eagle_node.runtimes import (
     buildkit,
     containerd,
@@ -373,10 +379,4 @@ def _replace_file(
         write_atomically(target, content, mode=mode, template=template, is_durable=True)
     elif exists(target):
         target.unlink()
-    else:
-        return
-    directory = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+        sync_directory(target.parent)

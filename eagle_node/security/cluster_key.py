@@ -21,7 +21,7 @@ from pathlib import Path
 
 from eagle_node.common import ticks
 from eagle_node.common.errors import Overloaded, UsageError
-from eagle_node.common.files import exists, file_version, write_atomically
+from eagle_node.common.files import exists, file_version, sync_directory, write_atomically
 from eagle_node.common.threads import FileAccess, start_thread
 
 log = logging.getLogger(__name__)
@@ -100,6 +100,7 @@ def create_key_file(path: Path) -> KeyRing:
             file.write(format_keys(key))
             file.flush()
             os.fsync(file.fileno())
+        sync_directory(path.parent)
     except FileExistsError as error:
         raise UsageError(
             f"{path} already exists, and is never replaced: a node with a different key cannot "

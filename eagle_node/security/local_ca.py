@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from eagle_node.common.errors import EagleError, UsageError
-from eagle_node.common.files import exists, file_version, write_atomically
+from eagle_node.common.files import exists, file_version, sync_directory, write_atomically
 from eagle_node.common.net import Address, parse_address, parse_ip
 from eagle_node.common.values import BoundedDict
 from eagle_node.security.certificates import SERVER_AUTH, KeyPair, issue, load_chain
@@ -174,7 +174,7 @@ def mark_trusted(
     marker = path.with_name(_TRUSTED_NAME)
     lines = [ca.fingerprint, *map(str, targets), *(f"{_ONLY}{each}" for each in only)]
     try:
-        write_atomically(marker, "".join(f"{line}\n" for line in lines).encode())
+        write_atomically(marker, "".join(f"{line}\n" for line in lines).encode(), is_durable=True)
     except OSError as error:
         raise UsageError(f"cannot write {marker}: {error.strerror}") from error
 
@@ -182,6 +182,7 @@ def mark_trusted(
 def unmark_trusted(path: Path) -> None:
     """The opposite of `mark_trusted`, whatever the CA."""
     path.with_name(_TRUSTED_NAME).unlink(missing_ok=True)
+    sync_directory(path.parent)
 
 
 def is_trusted(ca: LocalCa, path: Path) -> bool:

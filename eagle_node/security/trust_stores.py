@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from eagle_node.common import json
 from eagle_node.common.errors import StartError, UsageError
-from eagle_node.common.files import exists, is_directory, write_atomically
+from eagle_node.common.files import exists, is_directory, sync_directory, write_atomically
 from eagle_node.security import local_ca
 
 NAME = "eagle-node-local-ca.crt"
@@ -97,9 +97,10 @@ class TrustStores:
             for path in outdated:
                 record.directories += map(str, _make_directories(path.parent))
                 self._write_record(record)
-                write_atomically(path, pem)
+                write_atomically(path, pem, is_durable=True)
             for path in obsolete:
                 path.unlink()
+                sync_directory(path.parent)
             for directory in sorted(map(Path, record.directories), reverse=True):  # children first
                 if is_directory(directory) and not any(directory.iterdir()):
                     directory.rmdir()
@@ -153,6 +154,8 @@ class TrustStores:
         if done.returncode:
             printed = (done.stderr or done.stdout).strip()[-500:]
             raise StartError(f"{' '.join(command)} failed ({done.returncode}): {printed}")
+        # It syncs nothing, so a power loss could leave this host's bundle empty.
+        subprocess.run(("sync", "-f", "/etc"), capture_output=True, check=False)
 
     def _read_record(self) -> _Record:
         """The node's user can write the record, so only the runtimes' directories count."""
@@ -161,7 +164,9 @@ class TrustStores:
         except FileNotFoundError:
             return _Record([])
         except (OSError, ValueError) as error:
-            raise UsageError(f"cannot read {self._record}: {error}") from error
+            raise UsageError(
+                f"cannot read {self._record}: {error}; delete it, and try again"
+            ) from error
         homes = [(self._root / home).resolve() for home in _REGISTRY_DIRECTORIES]
         record.directories = [
             each
@@ -171,7 +176,8 @@ class TrustStores:
         return record
 
     def _write_record(self, record: _Record) -> None:
-        write_atomically(self._record, msgspec.json.format(msgspec.json.encode(record)))
+        content = msgspec.json.format(msgspec.json.encode(record))
+        write_atomically(self._record, content, is_durable=True)
 
 
 def end_trust(data_dir: Path) -> Sequence[Path]:
