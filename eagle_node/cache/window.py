@@ -380,6 +380,13 @@ class Window:
             gap = self._pieces.end_of(offset)
             return self.is_sliding and self._read_ahead().end_of(gap) == gap
 
+    def is_ahead_of_whole(self, cursor: Cursor) -> bool:
+        """Whether ``cursor`` waits for another reader of the whole blob to catch up."""
+        if not (self.is_sliding and cursor.is_whole):
+            return False
+        own_piece = cursor.offset - cursor.offset % self._layout.piece_size
+        return any(run.start < own_piece for run in self.wanted_of_whole()[:1])
+
     def has_reader_in(self, run: ByteRange) -> bool:
         """Whether a cursor whose bytes are fetched is within ``run``."""
         with self._lock:

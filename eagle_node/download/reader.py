@@ -6,8 +6,8 @@ Runtimes do not fall back after a 200. So the response goes on if a piece is dam
 fails, or if untrusted nodes have sent wrong bytes.
 
 They also give up on a response that is silent for long (containerd's
-``image_pull_progress_timeout``). So a client that waits for the digest of untrusted bytes gets a
-byte now and then, which comes from the origin.
+``image_pull_progress_timeout``). So a client gets a byte now and then, which comes from the origin,
+while it waits for the digest of untrusted bytes, or for a later client of the same window.
 """
 
 from __future__ import annotations
@@ -250,7 +250,7 @@ class BlobReader:
             if download is not None and download.finished.done():
                 download.finished.result()
                 fruitless = 0 if cursor.offset > before else fruitless + 1
-            elif not file.pieces.is_trusted and file.window.is_downloading:
+            elif self._needs_keep_alive(file, cursor, has_advanced=cursor.offset > before):
                 await self._keep_alive(file, cursor, client.write)
             if fruitless > _MAX_FRUITLESS:
                 raise Unavailable(
@@ -296,9 +296,17 @@ class BlobReader:
         with self._writing:
             return cursor.offset
 
+    def _needs_keep_alive(self, file: BlobFile, cursor: Cursor, *, has_advanced: bool) -> bool:
+        """A strict client of a window gets only hashed bytes. Its caller fills the pauses."""
+        if not file.window.is_downloading:
+            return False
+        if not file.pieces.is_trusted:
+            return True
+        return not (has_advanced or self._is_strict) and file.window.is_ahead_of_whole(cursor)
+
     async def _keep_alive(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
         start, known = self._from_origin
-        if not known:
+        if cursor.offset >= start + len(known):
             start = cursor.offset
             stop = min(start + _KEEPALIVE_BYTES, cursor.stop, self.size - 1)
             known = await self._read_origin(RequestedRange(start, stop)) if start < stop else b""

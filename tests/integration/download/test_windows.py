@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
 
@@ -250,6 +251,38 @@ async def test_a_hub_client_far_ahead_of_the_download_gets_its_first_bytes_early
             host.tracker.set_plan([seeder])
             await client
     assert body == DATA[rest.start :]
+
+
+async def test_a_runtime_gets_a_byte_now_and_then_while_a_later_client_catches_up(
+    nodes: Nodes,
+) -> None:
+    seeder = await nodes.start()
+    await seeder.add(DATA)
+    parent = await nodes.start()
+    parent.serve_transfer = silent
+    host = await nodes.start(seeder, cache_size=2 * WINDOW)
+    origin = host.origins.add(DATA)
+    body = bytearray()
+    may_read_on = threading.Event()
+
+    def write(data: memoryview, _: object) -> None:
+        body.extend(data)
+        if len(body) >= SIZE // 2:
+            may_read_on.wait(PATIENCE_S)
+
+    request = await host.manager.request(BLOB, RIGHT)
+    with await BlobReader.open(host.manager, request, keepalive_s=0.1) as reader:
+        async with background(reader.send(ByteRange(0, SIZE), write), name="client") as client:
+            await until(lambda: len(body) >= SIZE // 2, timeout=PATIENCE_S)
+            host.tracker.set_plan([parent])
+            later = nodes.start_reading(host, BLOB)
+            await until_called(parent, transfers=1)
+            may_read_on.set()
+            await until(lambda: len(body) % KIB > 2, timeout=PATIENCE_S)
+            host.tracker.set_plan([seeder])
+            await client
+    assert body == await later == DATA
+    assert origin.sent < MIB
 
 
 async def read_on(opened: OpenBlob, cursor: Cursor, count: int) -> None:
