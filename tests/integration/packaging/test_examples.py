@@ -206,6 +206,7 @@ cat /etc/passwd
     [
         ("keys/client.key", "mine", "/etc/eagle-node/keys/client.key"),
         ("conf.d/10-init.toml", "  data-dir = '/var/lib'", "directory /var/lib is kept"),
+        ("conf.d/10-init.toml", 'data-dir = "../../../var/lib"', "directory /var/lib is kept"),
     ],
 )
 async def test_a_purge_keeps_the_user_with_other_files(name: str, content: str, kept: str) -> None:
