@@ -123,6 +123,7 @@ class Reloader:
             if config.data_dir != parts.config.data_dir:
                 # The new directory lacks the cluster's settings, so all waits for the restart.
                 config = replace(self.loaded, data_dir=config.data_dir)
+            parts.registry.endpoints.note_next(config)  # other nodes may apply it in any case
             is_refused = not retries_refused and self._is_refused(config)
             if is_refused:
                 config = with_rebuilt(config, self.loaded)
@@ -141,7 +142,6 @@ class Reloader:
         changed = [name for name in differences(self.loaded, config) if name in RELOADABLE]
         self._apply(config, changed)
         self.loaded = config
-        parts.registry.endpoints.note_next(config)
         for callback in self.on_reload:
             callback()
         result = f"configuration reloaded: applied {', '.join(changed) or 'no change'}"

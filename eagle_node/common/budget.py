@@ -552,7 +552,7 @@ def current_budget() -> Budget:
 
 
 def renew_budget() -> None:
-    """Give the running loop a new budget. The claims of a former node's caches keep it alive."""
+    """Give the running loop a new budget. The old one refers to the caches of a former node."""
     _budgets.pop(asyncio.get_running_loop(), None)
 
 

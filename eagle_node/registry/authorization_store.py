@@ -119,6 +119,8 @@ class AuthorizationStore(AnswerStore):
         """The one that the key file has."""
         self._has_unsynced_revocation = False
         self._last_denial_before_start = -math.inf
+        self._dropped_before = -math.inf
+        """A former process may have dropped denials up to this time, of any client."""
         self._password_hashes = BoundedDict[bytes, bytes](1024)
         """Only the database thread uses them."""
         self._wake = asyncio.Event()
@@ -137,7 +139,9 @@ class AuthorizationStore(AnswerStore):
                 self._wake.set()
         latest = self._rows(tuple[float], "SELECT decided_at FROM refusal ORDER BY 1 DESC LIMIT 1")
         for (decided_at,) in await self._optional.attempt(latest, is_read=True) or ():
-            self._last_denial_before_start = min(decided_at, self._clock())
+            self._last_denial_before_start = decided_at
+        dropped = await self._optional.attempt(self.read(_oldest_kept_refusal), is_read=True)
+        self._dropped_before = dropped or -math.inf
         self._tasks.spawn(self._flush_periodically(), name="authorization-store", essential=True)
         return self
 
@@ -209,6 +213,8 @@ class AuthorizationStore(AnswerStore):
         if not self.has_denial_before_start(age_s):
             return False
         since = self._clock() - age_s
+        if since < self._dropped_before:
+            return True
 
         def work(connection: sqlite3.Connection) -> bool:
             scope = Scope.of(blob, self._repository_of)
@@ -234,8 +240,6 @@ class AuthorizationStore(AnswerStore):
         self._pending = {}
 
         def work(connection: sqlite3.Connection) -> sqlite3.Cursor:
-            has_denial = any(isinstance(resource, Scope) for resource, _ in pending)
-            _remove_future(connection, self._clock(), has_denial=has_denial)
             ((latest,),) = connection.execute("SELECT coalesce(max(decided_at), 0) FROM permission")
             for (resource, identity), (at, size) in pending.items():
                 name = self._row_key(resource, identity)
@@ -250,7 +254,9 @@ class AuthorizationStore(AnswerStore):
                         ", size = coalesce(excluded.size, size)",
                         (name, at, size, self._clock()),
                     )
-            oldest = max(self._clock() - self._limit_s, self._failed_at, _last_kept(connection))
+            oldest = max(
+                self._clock() - self._limit_s, self._failed_at, _oldest_kept_refusal(connection)
+            )
             connection.execute(
                 "DELETE FROM permission WHERE decided_at < ? OR name IN"
                 " (SELECT name FROM permission ORDER BY decided_at DESC LIMIT -1 OFFSET ?)",
@@ -296,25 +302,11 @@ class AuthorizationStore(AnswerStore):
         return self._password_hashes[raw]
 
 
-def _last_kept(connection: sqlite3.Connection) -> float:
-    """The time of the oldest of `MAX_PERMISSIONS` refusals. Older permissions go with the rest."""
+def _oldest_kept_refusal(connection: sqlite3.Connection) -> float:
+    """The time of the oldest of the newest `MAX_PERMISSIONS` refusals; -inf if there are fewer."""
     query = "SELECT decided_at FROM refusal ORDER BY 1 DESC LIMIT 1 OFFSET ?"
     row = connection.execute(query, (MAX_PERMISSIONS - 1,)).fetchone()
     return row[0] if row else -math.inf
-
-
-def _remove_future(connection: sqlite3.Connection, now: float, *, has_denial: bool) -> None:
-    """Undo what a clock that was ahead has left, if a denial is or would be dated that late.
-
-    No new permission would count until then. Otherwise all stays: this clock may be behind.
-    """
-    limit = now + CLOCK_SLACK_S
-    found = connection.execute("SELECT 1 FROM refusal WHERE decided_at > ?", (limit,)).fetchone()
-    if has_denial:
-        connection.execute("DELETE FROM permission WHERE decided_at > ?", (limit,))
-    if found:  # at its new time it would no longer end the later permissions
-        connection.execute("DELETE FROM permission WHERE decided_at >= ?", (now,))
-        connection.execute("UPDATE refusal SET decided_at = ? WHERE decided_at > ?", (now, limit))
 
 
 class _KeyFile:

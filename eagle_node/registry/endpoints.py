@@ -141,7 +141,7 @@ class Endpoints:
         self._next = self
 
     def note_next(self, config: Config) -> None:
-        """The node will start again with ``config`` when it is idle."""
+        """The node is to start again with ``config``."""
         self._next = Endpoints(config)
 
     def _url_checksum(self, registry: str) -> int:
@@ -149,15 +149,14 @@ class Endpoints:
         return zlib.crc32(self._base_url(registry).encode(errors="replace"))
 
     def require_current_url(self, registry: str, url_checksum: int | None = None) -> None:
-        """Raise `Unavailable` if a login may be only for the URL that `note_next` has.
+        """Raise `Unavailable` while ``registry`` has another URL in `note_next`.
 
-        It is not if it comes from a node with this node's ``url_checksum``. Another URL alone is no
-        fault: each site may have its own way to one registry.
+        A caller's login may be only for the new server. A caller whose ``url_checksum`` shows that
+        it still has this node's URL is not refused.
         """
         own = self.url_checksum(registry)
         if own != url_checksum and own != self._next.url_checksum(registry):
-            when = "it does so when no pull runs"
-            raise Unavailable(f"it has not yet applied the new URL of {registry}; {when}")
+            raise Unavailable(f"it has not yet applied the new URL of {registry}; see its status")
 
     def allows(self, registry: str) -> bool:
         """Whether ``--only-configured-registries`` lets this node ask ``registry``."""

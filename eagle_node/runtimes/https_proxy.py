@@ -222,7 +222,7 @@ class Installation:
         hosts = [target.host for target in self._targets]
         if (old := self._old_ca) is None:
             return local_ca.create(hosts, now=now)
-        is_valid = old.begins <= now < old.expires - local_ca.EXPIRES_SOON
+        is_valid = old.valid_from <= now < old.expires - local_ca.EXPIRES_SOON
         if is_valid and all(map(old.permits, hosts)):
             return old
         return local_ca.create(None if old.hosts is None else [*old.hosts, *hosts], now=now)

@@ -66,7 +66,7 @@ class LocalCa(KeyPair):
         return self.certificate.fingerprint(SHA256()).hex(":").upper()
 
     @property
-    def begins(self) -> datetime.datetime:
+    def valid_from(self) -> datetime.datetime:
         """The start of the certificate's validity, in UTC."""
         return self.certificate.not_valid_before_utc
 
@@ -77,9 +77,9 @@ class LocalCa(KeyPair):
 
     def why_not_yet_valid(self, now: datetime.datetime) -> str:
         """Empty, unless the clock is behind, or was ahead when the CA was made."""
-        if now >= self.begins:
+        if now >= self.valid_from:
             return ""
-        when = f"{self.begins:%Y-%m-%d %H:%M} UTC"
+        when = f"{self.valid_from:%Y-%m-%d %H:%M} UTC"
         return f"is valid only from {when}, and this host's clock says {now:%Y-%m-%d %H:%M}"
 
     @property
@@ -265,7 +265,7 @@ class HostCertificates:
         known = self._contexts.get(host)
         if known is None or not known.issued_at <= now < known.renew_at:
             end = min(now + HOST_VALID_FOR, self.ca.expires)
-            start = max(now - CLOCK_SKEW, self.ca.begins)
+            start = max(now - CLOCK_SKEW, self.ca.valid_from)
             known = _HostContext(self._make(host, (start, end)), now, end - _RENEW_BEFORE)
         self._contexts[host] = known
         return known.context

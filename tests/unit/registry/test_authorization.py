@@ -356,27 +356,20 @@ async def test_a_denial_ends_earlier_permissions_also_if_the_clock_was_set_back(
             assert await store.get(ELSEWHERE, TOKEN) is not None
 
 
-@pytest.mark.parametrize("is_denied_while_ahead", [False, True])
-async def test_a_clock_that_was_ahead_prolongs_no_denial(
-    env: Setup, is_denied_while_ahead: bool
+async def test_a_clock_that_is_behind_at_the_start_ends_no_denial_and_no_permission(
+    env: Setup,
 ) -> None:
-    year_s = 365 * 86400
+    env.now += 3600
     async with env.store() as store:
-        env.now += year_s
-        store.allowed(SIBLING, TOKEN)
-        assert await store.get(SIBLING, TOKEN) is not None
-        if is_denied_while_ahead:
-            store.revoke(BLOB, TOKEN, with_repository=True)
-            assert await store.get(SIBLING, TOKEN) is None
-        env.now -= year_s
-        if not is_denied_while_ahead:
-            store.revoke(BLOB, TOKEN, with_repository=True)
-            assert await store.get(BLOB, TOKEN) is None
-        env.now += 1
-        store.allowed(BLOB, TOKEN)
-        assert await store.get(BLOB, TOKEN) is not None
-        env.now += year_s
-        assert await store.get(SIBLING, TOKEN) is None
+        store.allowed(ELSEWHERE, TOKEN)
+        store.revoke(BLOB, TOKEN, with_repository=True)
+    env.now -= 3600
+    async with env.store() as store:
+        store.revoke(BLOB, ANONYMOUS, with_repository=True)
+        await store.get(BLOB, ANONYMOUS)
+        env.now += 3601
+        assert await store.was_denied_before_start(BLOB, [TOKEN], age_s=10)
+        assert await store.get(ELSEWHERE, TOKEN) is not None
 
 
 async def test_old_denials_are_dropped_with_the_permissions_that_they_ended(env: Setup) -> None:
@@ -391,6 +384,8 @@ async def test_old_denials_are_dropped_with_the_permissions_that_they_ended(env:
         assert await store.get(BLOB, TOKEN) is None
         query = "SELECT count(*) FROM refusal"
         assert await store.read(lambda db: db.execute(query).fetchone()) == (MAX_PERMISSIONS,)
+    async with env.store() as store:
+        assert await store.was_denied_before_start(BLOB, [TOKEN], age_s=1.5)
 
 
 async def test_a_permission_that_cannot_be_written_ends_no_other(env: Setup) -> None:

@@ -298,6 +298,9 @@ async def test_clients_cannot_fill_the_disk_with_long_accept_headers(tmp_path: P
             await store.tag(REPOSITORY, "latest", TagResponse(DIGEST, "", accepts))
         newest, *_ = await store.tagged(REPOSITORY, "latest")
         assert newest.accepts == accepts
+        query = "SELECT max(used) FROM tag_answer"
+        (counted,) = await store.read(lambda db: db.execute(query).fetchone())
+        assert counted == 300 * 16, "each counts as 16 tags"
     assert path.stat().st_size < MIB
 
 
