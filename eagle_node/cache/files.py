@@ -38,7 +38,7 @@ from eagle_node.cache.disk import PROCESS_LIMITS, Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
 from eagle_node.common import json
 from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded, Unavailable
-from eagle_node.common.files import memory_file, sync_directory, sync_file
+from eagle_node.common.files import memory_file, sync_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore, TableStore
@@ -439,14 +439,15 @@ def is_deleted(disk: Disk, path: Path) -> bool:
 
 
 def sync(directory: Path) -> None:
-    """Make the blob in ``directory`` outlast a power loss. Raises `DiskFailure`."""
+    """Make the blob in ``directory`` outlast a power loss. Raises `DiskFailure`.
+
+    On ext4, xfs and btrfs the sync of a new file includes the directories that lead to it.
+    """
     try:
         for name in (DATA, _HASHES):
             sync_file(directory / name)
     except OSError as error:
         raise DiskFailure(f"cannot sync {directory}: {error.strerror}") from error
-    for each in (directory, directory.parent):
-        sync_directory(each)
 
 
 def save_uses(disk: Disk, root: Path, used_ns: Mapping[Digest, int]) -> None:

@@ -23,10 +23,16 @@ from eagle_node.cache.files import BlobFiles, CacheIndex, Header, StoredBlob
 from eagle_node.cache.handle import Location, OpenFiles
 from eagle_node.cache.inventory import Inventory
 from eagle_node.cache.origins import BlobOrigins
-from eagle_node.common import ticks
+from eagle_node.common import clock, ticks
 from eagle_node.common.errors import DiskFailure, NoSpace, Overloaded, Unavailable
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.tasks import SingleFlight, TaskSet, monotonic, wait_for_event
+from eagle_node.common.tasks import (
+    SingleFlight,
+    TaskSet,
+    map_concurrently,
+    monotonic,
+    wait_for_event,
+)
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, short_digest
@@ -44,6 +50,12 @@ _UPLOAD_END_S = 1.0
 an upload costs its receiver a change of source."""
 _MAX_LOGGED = 100
 """Blobs of one eviction that are logged singly. A larger one gets a summary instead."""
+_PARALLEL_SYNCS = 8
+"""Blobs that are synced at a time. They share the commits of the file system's journal."""
+_MIN_SYNC_RATE = 2 << 20
+"""Bytes/s. A sync may take longer than a stall of the disk, but it fails below this rate."""
+_SYNC_BACKLOG = 64 << 20
+"""Bytes of other files that the sync of a blob may have to wait for."""
 _SAMPLE = 16
 """Blobs whose files are looked for at each check of the disk, in turns."""
 
@@ -228,13 +240,19 @@ class Space:
         """
         self._inventory.set_replicas(digests)
 
-    async def sync(self, digests: Iterable[Digest]) -> None:
-        """Make verified blobs outlast a power loss. Raises `DiskFailure` or `Overloaded`.
+    async def sync(self, sizes: Mapping[Digest, int]) -> None:
+        """Make verified blobs outlast a power loss. Raises `DiskFailure` or `Overloaded`."""
 
-        A large blob may take minutes, so that does not count as a stall of the disk.
-        """
-        for digest in digests:
-            await start_thread(files.sync, self._directory(digest))
+        async def sync_blob(digest: Digest) -> None:
+            timeout_s = (sizes[digest] + _SYNC_BACKLOG) / _MIN_SYNC_RATE
+            try:
+                async with clock.timeout(timeout_s):
+                    await start_thread(files.sync, self._directory(digest))
+            except TimeoutError:
+                text = f"the disk of {self._root} has not synced {digest} in {timeout_s:.0f} s"
+                raise DiskFailure(text) from None
+
+        await map_concurrently(sync_blob, sizes, limit=_PARALLEL_SYNCS)
 
     def note_use(self, digest: Digest) -> None:
         """Make a verified blob the last one to be evicted."""

@@ -380,7 +380,7 @@ class Window:
             gap = self._pieces.end_of(offset)
             return self.is_sliding and self._read_ahead().end_of(gap) == gap
 
-    def is_ahead_of_whole(self, cursor: Cursor) -> bool:
+    def waits_for_later_reader(self, cursor: Cursor) -> bool:
         """Whether ``cursor`` waits for another reader of the whole blob to catch up."""
         if not (self.is_sliding and cursor.is_whole):
             return False

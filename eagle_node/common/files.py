@@ -103,7 +103,7 @@ def sync_file(path: Path) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make its new, renamed and deleted entries outlast a power loss, if the file system can."""
+    """Make the changed entries of a directory outlast a power loss, if the file system can."""
     with suppress(OSError):
         sync_file(path)
 

@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 import msgspec
 
 from eagle_node.common import clock
-from eagle_node.common.errors import DatabaseFull, Malformed, StartError, Unavailable
-from eagle_node.common.files import exists, set_aside
+from eagle_node.common.errors import DatabaseFull, Malformed, Overloaded, StartError, Unavailable
+from eagle_node.common.files import exists, set_aside, sync_directory, sync_file
 from eagle_node.common.tasks import TaskSet, retrieve_error
+from eagle_node.common.threads import start_thread
 
 if TYPE_CHECKING:
     from sqlite_utils import Database as Tables
@@ -182,9 +183,15 @@ class Database:
         return await self._result(self._in_thread(partial(self._run, work)))
 
     async def sync(self) -> None:
-        """Make the writes so far outlast a power loss, if the disk allows that."""
-        with suppress(Unavailable):
-            await self.read(lambda connection: connection.execute("PRAGMA wal_checkpoint").close())
+        """Make the writes so far outlast a power loss, if the disk allows that.
+
+        It syncs the write-ahead log in another thread, so no query waits for it. SQLite has no
+        locks on that file, which its close would release.
+        """
+        if self._path is not None:
+            with suppress(OSError, Overloaded):
+                await start_thread(sync_file, Path(f"{self._path}-wal"))
+                await start_thread(sync_directory, self._path.parent)
 
     async def _result[T](self, queued: asyncio.Future[T]) -> T:
         try:

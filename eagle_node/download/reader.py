@@ -244,13 +244,13 @@ class BlobReader:
             needs_download = file.window.lacks(cursor) or not file.pieces.is_trusted
             download = self._blob.download() if needs_download else None
             before = cursor.offset
-            await file.run(self._copy, file, cursor, client)
+            has_waited = await file.run(self._copy, file, cursor, client)
             if not cursor.unread.length:
                 return
             if download is not None and download.finished.done():
                 download.finished.result()
                 fruitless = 0 if cursor.offset > before else fruitless + 1
-            elif self._needs_keep_alive(file, cursor, has_advanced=cursor.offset > before):
+            elif self._needs_keep_alive(file, cursor, has_waited=has_waited):
                 await self._keep_alive(file, cursor, client.write)
             if fruitless > _MAX_FRUITLESS:
                 raise Unavailable(
@@ -259,8 +259,11 @@ class BlobReader:
             if client.body is not None:
                 await client.body.pause()
 
-    def _copy(self, file: BlobFile, cursor: Cursor, client: _Client) -> None:
-        """Send what is here or arrives in time, until the response is to pause; blocks."""
+    def _copy(self, file: BlobFile, cursor: Cursor, client: _Client) -> bool:
+        """Send what is here or arrives in time, until the response is to pause; blocks.
+
+        Returns whether it has ended with a wait in vain.
+        """
         while (ready := file.wait_readable(cursor, self._keepalive_s)).length:
             if not self._send_fresh(file, cursor, client.send_file):
                 with Buffer() as memory:
@@ -270,9 +273,10 @@ class BlobReader:
                     self._write(file, cursor, client.write, data, source)
             has_sent_all = cursor.offset >= ready.stop
             if client.has_backlog or (has_sent_all and client.is_thread_wanted):
-                return
+                return False
             if has_sent_all and not file.window.is_sliding:
                 file.wait_readable(cursor, _COLLECT_S, min(MAX_SENDFILE, cursor.unread.length - 1))
+        return True
 
     def _send_fresh(self, file: BlobFile, cursor: Cursor, send_file: SendFile | None) -> bool:
         """Returns whether it has sent any bytes. A cache hit is always verified."""
@@ -296,13 +300,13 @@ class BlobReader:
         with self._writing:
             return cursor.offset
 
-    def _needs_keep_alive(self, file: BlobFile, cursor: Cursor, *, has_advanced: bool) -> bool:
+    def _needs_keep_alive(self, file: BlobFile, cursor: Cursor, *, has_waited: bool) -> bool:
         """A strict client of a window gets only hashed bytes. Its caller fills the pauses."""
         if not file.window.is_downloading:
             return False
         if not file.pieces.is_trusted:
             return True
-        return not (has_advanced or self._is_strict) and file.window.is_ahead_of_whole(cursor)
+        return has_waited and not self._is_strict and file.window.waits_for_later_reader(cursor)
 
     async def _keep_alive(self, file: BlobFile, cursor: Cursor, write: Write) -> None:
         start, known = self._from_origin

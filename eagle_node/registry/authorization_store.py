@@ -120,7 +120,7 @@ class AuthorizationStore(AnswerStore):
         self._has_unsynced_revocation = False
         self._last_denial_before_start = -math.inf
         self._dropped_before = -math.inf
-        """A former process may have dropped denials up to this time, of any client."""
+        """Before this time every client counts as denied: a full table has dropped those rows."""
         self._password_hashes = BoundedDict[bytes, bytes](1024)
         """Only the database thread uses them."""
         self._wake = asyncio.Event()
@@ -226,7 +226,8 @@ class AuthorizationStore(AnswerStore):
 
     async def _flush_periodically(self) -> None:
         while True:
-            await self._wake.wait()
+            if not self._has_unsynced_revocation:
+                await self._wake.wait()
             await asyncio.sleep(_BATCH_S)
             await self._flush()
             await self._save_failure()

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import fcntl
 import os
 import signal
 import struct
 from collections.abc import AsyncIterator
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,7 +19,7 @@ from tests.support.origin import NAME, Behaviour
 from tests.support.process import run
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image, refusal
 from tests.support.site import scripted_site
-from tests.support.waiting import until_value
+from tests.support.waiting import until
 
 SHUTDOWN = 0x8004587D
 """``EXT4_IOC_SHUTDOWN``."""
@@ -40,6 +38,10 @@ class Disk:
 
     async def sync(self) -> None:
         await run(["sync", "--file-system", str(self.path)])
+
+    def has_written(self, file: Path) -> bool:
+        """Whether the device has the file's first block. Linux itself writes it after 30 s."""
+        return file.read_bytes()[:1024] in self.image.read_bytes()
 
     async def cut_power(self, node: Node) -> None:
         """The node starts again afterwards."""
@@ -94,11 +96,12 @@ async def test_a_refusal_stays(tmp_path: Path, disk: Disk) -> None:
         await pull_blob(node, digest)
         await node.restart()
         await disk.sync()
-        database = disk.path / "permissions.sqlite"
-        before = database.read_bytes()
+        log = disk.path / "permissions.sqlite-wal"
+        before = log.stat().st_size
         here.registry.always(digest, Behaviour(status=403))
         await refusal(blob_url(node, digest), status=403)
-        await until_value(partial(asyncio.to_thread, database.read_bytes), before.__ne__, timeout=9)
+        await until(lambda: log.stat().st_size > before and disk.has_written(log), timeout=15)
+        await run(["sync", str(disk.path)])  # its journal, and no file's data
         await disk.cut_power(node)
         here.registry.always(digest, Behaviour(status=500))
         await refusal(blob_url(node, digest), status=502)
