@@ -10,6 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 
 from msgspec import Struct
@@ -123,7 +124,8 @@ class Reloader:
             if config.data_dir != parts.config.data_dir:
                 # The new directory lacks the cluster's settings, so all waits for the restart.
                 config = replace(self.loaded, data_dir=config.data_dir)
-            parts.registry.endpoints.note_next(config)  # other nodes may apply it in any case
+            with suppress(UsageError):  # `check_usable` reports it, unless it was refused before
+                parts.registry.endpoints.note_next(config)  # other nodes may apply it
             is_refused = not retries_refused and self._is_refused(config)
             if is_refused:
                 config = with_rebuilt(config, self.loaded)

@@ -473,6 +473,31 @@ async def test_no_setting_of_the_cluster_keeps_a_node_from_starting(hosts: Hosts
     assert "the cluster's settings are ignored: keep" in str((await node.status())["problems"])
 
 
+async def test_a_refused_registry_of_the_cluster_holds_up_no_other_setting(hosts: Hosts) -> None:
+    await hosts.run("a", "init")
+    data = hosts.config("a").with_name("data")
+    options = {"registry": [{"name": "a-.b", "url": "http://127.0.0.1:1"}]}
+    write_settings(data, SharedSettings().changed(options=options))
+    node = await hosts.start("a")
+    await until_converged(node)
+    write_settings(data, read_settings(data).changed(options=options | {"cache-size": "1GB"}))
+    await node.until_status(lambda status: status["cache"]["limit_bytes"] == 10**9)
+
+
+async def test_a_node_that_cannot_apply_a_new_url_sends_no_login_to_the_former(
+    hosts: Hosts,
+) -> None:
+    (node,) = await hosts.cluster("a")
+    await hosts.run("a", "config", "set", "models-listen", f"127.0.0.1:{node.port('api')}")
+    await node.until_logged("not reloaded: cannot listen")
+    await hosts.run("a", "config", "set", "--cluster", "registry", "moved.test=http://127.0.0.1:1")
+    await node.until_logged("not reloaded: cannot listen", count=2)
+    await until(lambda: "configuration reloaded" in node.log().rpartition("cannot listen")[2])
+    async with ApiClient(node.api_url) as api:
+        with pytest.raises(ApiRefused, match="has not yet applied the new URL"):
+            await api.preheat(f"moved.test/{REPOSITORY}", login="Basic new")
+
+
 async def test_a_node_that_cannot_start_with_a_change_goes_on_without_it(hosts: Hosts) -> None:
     """A listener whose address is not there yet is waited for."""
     (node,) = await hosts.cluster("a")
