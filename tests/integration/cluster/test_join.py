@@ -614,6 +614,14 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
     assert not (removed.directory / "data" / "cache").exists()
 
 
+async def test_a_host_excludes_a_role_before_it_joins_and_after_it_has_left(hosts: Hosts) -> None:
+    await hosts.cluster("a")
+    await hosts.run("b", "config", "set", "exclude-role", "seeder")
+    for _ in range(2):
+        await hosts.run("b", "join", *await hosts.invitation("a"))
+        assert "has left its cluster" in await hosts.run("b", "leave")
+
+
 async def test_a_removed_host_leaves_though_a_client_keeps_it_busy(hosts: Hosts) -> None:
     removed, _ = await hosts.cluster("a", "b")
     digest = hosts.site.registry.add_random(64 * MIB)
