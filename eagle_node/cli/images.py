@@ -15,7 +15,7 @@ from msgspec import to_builtins
 
 from eagle_node.api.client import ApiClient, ApiRefused, labels, with_id
 from eagle_node.api.schema import ImageStatus, ImportStatus, PreheatJob, PreheatTarget
-from eagle_node.cli.node_api import api_client, config_or_defaults
+from eagle_node.cli.node_api import api_client, with_registry
 from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
@@ -167,14 +167,14 @@ async def _start(arguments: argparse.Namespace) -> Exit:
     async with api_client(arguments) as api:
         names = labels((await api.members()).members)
         nodes = with_id(arguments.nodes, names)
-        image, login = await _name_and_login(api, arguments)
+        image = await with_registry(arguments, arguments.image)
         request = api.preheat(
             image,
             nodes=nodes,
             platform=arguments.platform,
             include=arguments.include or (),
-            token=_token_for(arguments.image),
-            login=login,
+            token=_token_for(image),
+            login=await _login_for(image),
         )
         job = await accepted(request)
         try:
@@ -194,23 +194,18 @@ def _token_for(name: str) -> str:
     return hub_token() if is_model(name) else ""
 
 
-async def _name_and_login(api: ApiClient, arguments: argparse.Namespace) -> tuple[str, str]:
-    """The image's full name, and the caller's login for its registry.
-
-    The node gets no short name with a login: it might complete it with another registry.
-    It reports a malformed name.
-    """
+async def _login_for(name: str) -> str:
+    """The caller's login for an image's full name. The node reports a malformed one."""
     from eagle_node.registry.credentials import login_of_caller
     from eagle_node.registry.images import parse_image
+    from eagle_node.registry.names import DOCKER_HUB
 
-    if is_model(name := arguments.image):
-        return name, ""
-    node = (await api.status()).node
-    default = node.default_registry or config_or_defaults(arguments).default_registry
+    if is_model(name):
+        return ""
     with suppress(EagleError):
-        image = parse_image(name, default_registry=default)
-        return str(image), await login_of_caller(image.registry, os.environ)
-    return name, ""
+        registry = parse_image(name, default_registry=DOCKER_HUB).registry
+        return await login_of_caller(registry, os.environ)
+    return ""
 
 
 async def _follow(

@@ -33,7 +33,7 @@ from eagle_node.cli.download_model import format_paths, resolve_model
 from eagle_node.cli.get import authorization_for
 from eagle_node.cli.images import accepted
 from eagle_node.cli.import_formats import ImageArchive, missing_files, model_contents, model_folder
-from eagle_node.cli.node_api import api_client, proxy_url
+from eagle_node.cli.node_api import api_client, proxy_url, with_registry
 from eagle_node.cli.output import print_json, print_notice
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, UsageError
 from eagle_node.common.files import exists, is_directory
@@ -65,7 +65,8 @@ def import_content(arguments: argparse.Namespace) -> None:
         if is_file:
             imported = _import_archive(arguments, _open_archive(arguments, stack), cache_size)
         else:
-            authorization = authorization_for(source, arguments.header or [])
+            asyncio.run(_complete_names(arguments))
+            authorization = authorization_for(arguments.source, arguments.header or [])
             imported = asyncio.run(_import_name(arguments, authorization, cache_size))
     _print(imported, as_json=arguments.json)
 
@@ -195,6 +196,12 @@ async def _upload(
 
 
 # By name
+
+
+async def _complete_names(arguments: argparse.Namespace) -> None:
+    """Not for an archive: its short names are Docker Hub's, as for the tool that wrote it."""
+    arguments.source = await with_registry(arguments, arguments.source)
+    arguments.names = [await with_registry(arguments, name) for name in arguments.names]
 
 
 async def _import_name(

@@ -22,7 +22,7 @@ from eagle_node.api.client import ApiClient
 from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.api.server import read_token
 from eagle_node.cli.arguments import API_VARIABLE, PROXY_VARIABLE, TOKEN_VARIABLE
-from eagle_node.common.errors import Unavailable, UsageError
+from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.local_sockets import can_connect, open_files, tcp_listeners
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
@@ -118,6 +118,24 @@ def _other_user_at(address: Address, config: Config) -> str:
 def own_config(arguments: argparse.Namespace) -> Config:
     """The configuration at ``--config``, by default that of the service. Raises `UsageError`."""
     return load({}, file=service_file(arguments.config, os.environ), environment=os.environ)
+
+
+async def with_registry(arguments: argparse.Namespace, name: str) -> str:
+    """A short name of an image in full, by the node's ``default-registry``; any other as it is.
+
+    Commands send no short name with a login: the node might complete it with another registry.
+    """
+    from eagle_node.registry.images import has_registry, parse_image
+
+    if has_registry(name):  # also hf://… and a URL
+        return name
+    default = config_or_defaults(arguments).default_registry
+    with suppress(Unavailable):  # `get` needs only the proxy
+        async with api_client(arguments) as api:
+            default = (await api.status()).node.default_registry or default
+    with suppress(EagleError):  # the command reports a malformed name
+        return str(parse_image(name, default_registry=default))
+    return name
 
 
 def is_api_of_proxy(arguments: argparse.Namespace) -> bool:

@@ -48,15 +48,20 @@ from eagle_node.registry.names import (
 from eagle_node.registry.responses import DOCKER_LIST, IMAGE_CONFIGS, MANIFESTS, OCI_INDEX, Manifest
 
 
+def has_registry(name: str) -> bool:
+    """Whether an image's name begins with a registry: ``localhost``, or with a dot or a colon."""
+    first, slash, _ = name.partition("/")
+    return bool(slash) and (first == "localhost" or "." in first or ":" in first)
+
+
 def parse_image(text: str, *, default_registry: str) -> ImageReference:
     """The image that ``[registry/]repository[:tag][@digest]`` names; a digest wins over a tag.
 
-    The first part is a registry if it holds a dot or a colon, or is ``localhost``. Docker Hub's
-    repositories without a slash are in ``library/``. `BadName` says what is wrong.
+    Docker Hub's repositories without a slash are in ``library/``. `BadName` says what is wrong.
     """
     name, at, digest = text.strip().partition("@")
-    first, slash, rest = name.partition("/")
-    if slash and (first == "localhost" or "." in first or ":" in first):
+    if has_registry(name):
+        first, _, rest = name.partition("/")
         registry = parse_registry(first)
     else:
         registry = parse_registry(default_registry)

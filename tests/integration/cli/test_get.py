@@ -437,3 +437,17 @@ async def test_commands_that_add_to_one_layout_take_turns(tmp_path: Path, image:
             await getting
     listed = json.loads((layout / "index.json").read_text())["manifests"]
     assert [each["annotations"][FULL_NAME] for each in listed] == ["other", IMAGE]
+
+
+async def test_a_short_name_means_the_nodes_default_registry_in_all_commands(
+    tmp_path: Path, image: Image
+) -> None:
+    """The commands cannot read the flags of the node."""
+    member = (*ELECTED, UNMEASURED, *cluster_key(tmp_path / "key"))
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", *member, f"--default-registry={NAME}")
+        assert (await get(node, REPOSITORY, tmp_path / "app"))["digest"] == image.digest
+        assert IMAGE in (await commands.command(node, "images", REPOSITORY, "--pin")).stdout
+        rows = await commands.imported(node, REPOSITORY, "team/kept:1")
+        assert [each["image"] for each in rows] == [f"{NAME}/team/kept:1"]
+        await commands.command(node, "images", "team/kept:1", "--remove")
