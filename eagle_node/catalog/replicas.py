@@ -281,7 +281,8 @@ class Replicas:
         if content not in self._wanted:
             return ReplicaState("failed", "it was removed or replaced meanwhile")
         is_held = content in self._catalog.held and content not in self._unverified
-        if is_held and self._is_whole(content):
+        is_saved = content not in self._copies  # a copy ends when it would outlast a power loss
+        if is_held and is_saved and self._is_whole(content):
             return _HELD
         if (failure := self._failures.get(content)) and monotonic() < failure.retry_at:
             failure.retry_at = min(failure.retry_at, monotonic() + _RETRY_S)
