@@ -28,7 +28,7 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import Digest
 from eagle_node.download.download import Download
 from eagle_node.peer.traffic import PeerBytes
-from eagle_node.preheat.jobs import ENDED
+from eagle_node.preheat.targets import ENDED
 from eagle_node.proxy.pulls import pull_summary
 from eagle_node.registry.health import PullFailure
 from eagle_node.registry.names import is_attachment

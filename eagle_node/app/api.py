@@ -39,7 +39,8 @@ from eagle_node.common.net import Address, bound_address, is_loopback, new_sessi
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
 from eagle_node.common.tls_server import TlsServer
-from eagle_node.preheat.jobs import PreheatService, parse_selection
+from eagle_node.preheat.jobs import PreheatService
+from eagle_node.preheat.targets import parse_selection
 from eagle_node.security.connections import MemberConnector, add_transport
 from eagle_node.security.trust import GET_A_KEY
 

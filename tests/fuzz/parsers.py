@@ -49,7 +49,7 @@ from eagle_node.peer import protocol
 from eagle_node.peer.records import SECRET_SIZE, BadFrame, FrameCodec, RecordCipher
 from eagle_node.peer.server import Caller
 from eagle_node.preheat import webhooks
-from eagle_node.preheat.jobs import parse_selection
+from eagle_node.preheat.targets import parse_selection
 from eagle_node.proxy.files import HEADER, parse_url
 from eagle_node.proxy.tls_intercept import parse_head
 from eagle_node.registry import images, names, responses

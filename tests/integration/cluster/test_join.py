@@ -32,7 +32,7 @@ from eagle_node.common.values import Digest
 from eagle_node.config.shared import FILE_NAME, SharedSettings, read_settings, write_settings
 from eagle_node.download.blob_store import object_name
 from eagle_node.peer.client import SeederClient
-from eagle_node.preheat.jobs import ENDED
+from eagle_node.preheat.targets import ENDED
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.security.certificates import NodeIdentity

@@ -17,7 +17,8 @@ from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import PreheatJob, decode
 from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
-from eagle_node.preheat.jobs import ENDED, MAX_HISTORY
+from eagle_node.preheat.jobs import MAX_HISTORY
+from eagle_node.preheat.targets import ENDED
 from eagle_node.registry.responses import OCI_INDEX
 from tests.integration.cluster.hosts import Hosts
 from tests.integration.content import documents

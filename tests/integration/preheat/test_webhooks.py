@@ -16,7 +16,7 @@ import pytest
 from yarl import URL
 
 from eagle_node.common.values import digest_of
-from eagle_node.preheat.jobs import ENDED
+from eagle_node.preheat.targets import ENDED
 from eagle_node.registry.responses import OCI_INDEX
 from tests.integration.content import documents
 from tests.support import http

@@ -11,14 +11,11 @@ from eagle_node.api.schema import PreheatTarget
 from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.values import NodeId
-from eagle_node.preheat.jobs import (
-    MAX_HISTORY_TARGETS,
-    MIN_HISTORY,
+from eagle_node.preheat.jobs import MAX_HISTORY_TARGETS, MIN_HISTORY, JobStore, excess_jobs
+from eagle_node.preheat.targets import (
     MISSING_TIMEOUT_S,
     STALL_TIMEOUT_S,
     JobProgress,
-    JobStore,
-    excess_jobs,
     parse_selection,
 )
 from eagle_node.tracker.messages import TaskReport, decode, encode
