@@ -61,6 +61,7 @@ _NAME_IS_LOST = (
     "is not known to this node, but some pinned layers belong to no known image; pull or preheat "
     "it and try again, or unpin them in eagle-node tui (4, L, p)"
 )
+_IS_KEPT = "keep would download it again; take it from that list (eagle-node config show keep)"
 _IS_REPLICA = "this node holds its layers for an import; see eagle-node images --imported"
 
 
@@ -497,6 +498,8 @@ class CachedImages(Struct, frozen=True):
         if is_pinned:
             raise ApiError(f"{image.name} stays: {_IS_REPLICA}", status=409)
         free = [each for each in own if each not in needed and not self.cache.space.is_pinned(each)]
+        if any(map(self.cache.space.is_protected, free)):
+            raise ApiError(f"{image.name} stays: {_IS_KEPT}", status=409)
         sizes = {digest: self.cache.size(digest) for digest in free}
         dropped = await self.cache.space.drop_all(free)
         freed = f"{format_size(sum(sizes[digest] for digest in dropped))} freed"

@@ -189,6 +189,10 @@ class Inventory:
         """Whether a blob is never evicted."""
         return digest in self._pins or digest in self._replicas
 
+    def is_protected(self, digest: Digest) -> bool:
+        """Whether `set_protected` has named a blob."""
+        return digest in self._protected
+
     def is_staying(self, digest: Digest) -> bool:
         """Whether a blob is verified, and no other one can displace it."""
         return digest in self._verified and (self.is_pinned(digest) or digest in self._protected)

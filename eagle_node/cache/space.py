@@ -224,6 +224,10 @@ class Space:
         self._inventory.set_protected(digests)
         self.trim()
 
+    def is_protected(self, digest: Digest) -> bool:
+        """Whether `protect` has named a blob."""
+        return self._inventory.is_protected(digest)
+
     @contextmanager
     def preheating(self, digests: Iterable[Digest]) -> Iterator[None]:
         """Only blobs that have to stay displace these during the block. One runs at a time."""

@@ -14,6 +14,7 @@ from aiohttp import web
 from eagle_node.common.values import digest_of
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
 from tests.integration.bad_input.support import fill
+from tests.integration.catalog import commands
 from tests.integration.cluster.hosts import Hosts
 from tests.integration.content import documents
 from tests.support import MIB, http, write
@@ -23,7 +24,7 @@ from tests.support.hub import TOKEN, running_hub
 from tests.support.images import copy_image, push, random_image
 from tests.support.node import Node, eagle_node
 from tests.support.origin import NAME, Behaviour, Origin, scripted_origin
-from tests.support.process import run
+from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, manifest_url, pull_blob, pull_image, refusal
 from tests.support.registry import USER
 from tests.support.site import scripted_site, site
@@ -501,3 +502,12 @@ async def test_an_excluded_repository_is_not_kept(tmp_path: Path) -> None:
         assert await here.registry.blob_requests() == {}
     (problem,) = (each for each in status["problems"] if each["subject"] == "keep")
     assert "exclude" in problem["remedy"]
+
+
+async def test_a_kept_image_is_not_evicted_only_to_be_downloaded_again(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "kept", [MIB])
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", "--keep", IMAGE)
+        await node.until_status(lambda status: states(status) == ["kept"])
+        with pytest.raises(CommandFailed, match="stays: keep would download it again"):
+            await commands.command(node, "images", IMAGE, "--evict")
