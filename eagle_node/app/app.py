@@ -26,12 +26,20 @@ from eagle_node.app.api import add_forwarded_api, serve_peer_port, start_api, st
 from eagle_node.app.clones import CloneWatch
 from eagle_node.app.control import NodeControl
 from eagle_node.app.health import NetworkMonitor, watch_fitness
-from eagle_node.app.identity import ON_PEER_PORT, follow_address, lock_data_dir
+from eagle_node.app.identity import ON_PEER_PORT, DataDirLock, follow_address
 from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts, retry_write
 from eagle_node.app.problems import check_roles
-from eagle_node.app.reload import Refusal, Reloader, alone, check_usable, is_removed, with_rebuilt
+from eagle_node.app.reload import (
+    ConfigLoader,
+    Refusal,
+    Reloader,
+    alone,
+    check_usable,
+    is_removed,
+    with_rebuilt,
+)
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.catalog.service import ImportService
 from eagle_node.common import yamux
@@ -88,27 +96,28 @@ _GC_DELAY = 5000
 async def run_node(
     config: Config,
     *,
-    load: Callable[[SharedSettings | None], Config],
+    load: Callable[[SharedSettings], Config],
     ready: Callable[[Reloader, Mapping[str, socket.socket]], None],
     listeners: Mapping[str, socket.socket],
 ) -> None:
     """Run a node until cancelled. ``ready`` gets its listeners once it serves.
 
     Those, and the ``listeners`` that are open already, have the names of ``ports.json``.
-    ``load`` reads the configuration again, with the cluster's settings that it is given or else
-    with the node's copy. Raises `StartError` or `UsageError` if the node cannot start. While it
-    runs, ``ports.json`` in the data directory lists its ports, once the disk has room for it.
+    ``load`` reads the configuration again, with the cluster's settings that it is given.
+    Raises `StartError` or `UsageError` if the node cannot start. While it runs, ``ports.json`` in
+    the data directory lists its ports, once the disk has room for it.
 
     A clone that takes a new id is built again with the same listeners, and so is a node for some
     changes of its configuration; ``ready`` is called again. If it cannot start with such a change,
     it goes on without it.
     """
-    with lock_data_dir(config.data_dir):
+    with DataDirLock(config.data_dir) as lock:
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
         shrink_tls_buffers()
         asyncio.get_running_loop().set_default_executor(started_executor(_OWN_THREADS, "asyncio"))
         loaded, refusal = _usable(config, load)
+        loader = ConfigLoader(config.data_dir, load)
         reload_error = ""
         config = alone(loaded) if is_removed(loaded) else loaded
         former: Config | None = None
@@ -119,7 +128,7 @@ async def run_node(
                 failed_tasks.set({})
                 renew_budget()
                 parts = Parts(config, stack, listeners)
-                reloader = Reloader(parts, partial(load, None), loaded, reload_error, refusal)
+                reloader = Reloader(parts, loader.load, loaded, reload_error, refusal)
                 clones = CloneWatch(parts, may_replace=may_replace_id)
                 try:
                     await _start(parts, reloader, clones)
@@ -146,6 +155,7 @@ async def run_node(
                     loaded = reloader.loaded
                     former = reloader.applied()
                     config = reloader.next_config()
+                    lock.renew()
                 listeners = _kept_listeners(parts, config)
 
 

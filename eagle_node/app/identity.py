@@ -139,6 +139,20 @@ def _marked(identifier: NodeId, host: str) -> NodeId:
     return NodeId(digits + hashlib.sha256(f"{digits} {host}".encode()).hexdigest()[:8])
 
 
+class DataDirLock(ExitStack):
+    """Holds `lock_data_dir` during a block. Commands find the node by the lock's file."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self._directory = directory
+        self.enter_context(lock_data_dir(directory))
+
+    def renew(self) -> None:
+        """Make the lock's file again if it was deleted. Raises `StartError`."""
+        if not os.path.lexists(self._directory / "lock"):
+            self.enter_context(lock_data_dir(self._directory))
+
+
 @contextmanager
 def lock_data_dir(directory: Path) -> Iterator[None]:
     """Lock ``directory`` with flock(2). `StartError` names the process that holds the lock.

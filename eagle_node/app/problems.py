@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -115,9 +117,12 @@ class Problems(Struct, frozen=True, kw_only=True):
         if problem := self.cache.problem:
             remedy = (
                 f"make room on the disk of {self.data_dir}, lower --cache-reserve, or repair the "
-                "disk; pulls pass through meanwhile, and this node shares no new layers"
+                "disk"
             )
-            yield warning("disk", problem, remedy)
+            if problem.endswith(os.strerror(errno.EACCES)):
+                remedy = f"run: chown -R {os.geteuid()}:{os.getegid()} {self.data_dir}"
+            meanwhile = "pulls pass through meanwhile, and this node shares no new layers"
+            yield warning("disk", problem, f"{remedy}; {meanwhile}")
         if self.cache.space.needs_restart:
             text = f"files in {self.data_dir} were deleted, moved or hidden while the node runs"
             yield warning("disk", text, "restart the node: until then, its state may not be saved")

@@ -7,11 +7,14 @@ same listeners, at a moment when no pull runs. The rest needs a restart.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import random
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 from msgspec import Struct
 
@@ -22,7 +25,7 @@ from eagle_node.common.errors import Finding, NoSpace, Overloaded, UsageError, w
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
 from eagle_node.config.config import OPTIONS, Config
-from eagle_node.config.shared import SHARED_OPTIONS, read_settings
+from eagle_node.config.shared import SHARED_OPTIONS, SharedSettings, read_settings
 from eagle_node.config.values import Role
 from eagle_node.preheat.keeper import checked_name
 from eagle_node.registry.endpoints import Endpoints
@@ -62,6 +65,25 @@ def is_removed(config: Config) -> bool:
 def alone(config: Config) -> Config:
     """``config`` for a node that was removed: it serves its own host, and looks for no other."""
     return replace(config, in_cluster=False, roles=frozenset(Role), elected=frozenset())
+
+
+class ConfigLoader:
+    """Reads the configuration of a running node, with its copy of the cluster's settings.
+
+    A copy that is lost or unreadable counts as the last one that was read. Else the node would
+    drop the cluster's limits and rules until another member has restored it.
+    """
+
+    def __init__(self, data_dir: Path, load: Callable[[SharedSettings], Config]) -> None:
+        self._data_dir = data_dir
+        self._load = load
+        self._shared = read_settings(data_dir)
+
+    def load(self) -> Config:
+        """It blocks, and raises `UsageError`."""
+        if (copy := read_settings(self._data_dir)).version:
+            self._shared = copy
+        return self._load(self._shared)
 
 
 class Refusal(Struct, frozen=True):
@@ -130,6 +152,7 @@ class Reloader:
             if is_refused:
                 config = with_rebuilt(config, self.loaded)
             check_usable(config)
+            await self._require_writable_for(config)
             token_file = parts.config.api_token_file
             token = await start_thread(read_token, token_file) if token_file else None
         except (UsageError, Overloaded) as error:
@@ -218,6 +241,14 @@ class Reloader:
             text = f"{waiting} will change when no pull runs, but this node is always busy"
             yield warning("configuration", text, "systemctl restart eagle-node")
 
+    async def _require_writable_for(self, config: Config) -> None:
+        """The node serves without its data directory, but would end if it were built again."""
+        data_dir = self._parts.config.data_dir
+        names = [name for name in differences(self._parts.config, config) if name in REBUILT]
+        if names and (reason := await start_thread(_why_not_writable, data_dir)):
+            need = f"to change {', '.join(names)}, the node must write in {data_dir}"
+            raise UsageError(f"{need}: {reason}")
+
     def _is_refused(self, config: Config) -> bool:
         if self.refusal is None:
             return False
@@ -254,6 +285,16 @@ class Reloader:
     def _pending(self) -> str:
         names = differences(self._parts.config, self.loaded)
         return ", ".join(name for name in names if name not in (*RELOADABLE, *REBUILT))
+
+
+def _why_not_writable(directory: Path) -> str:
+    """Empty if a node can start there, which it also can on a full disk; blocks."""
+    try:
+        tempfile.TemporaryFile(dir=directory).close()
+    except OSError as error:
+        if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.EIO):
+            return str(error.strerror)
+    return ""
 
 
 def with_rebuilt(old: Config, new: Config) -> Config:

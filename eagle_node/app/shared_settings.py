@@ -67,6 +67,7 @@ class SettingsSync:
         self._entries: Mapping[str, str] = {}
         self._publish_at = math.inf
         self._write_error = ""
+        self._lacks_id = False
         self._latest = SharedSettings()
         """The latest version that the store has had. A node with a full disk may lose its store
         before it can save that, and one that was removed hears nothing of it again."""
@@ -94,6 +95,9 @@ class SettingsSync:
         if self._write_error:
             text = f"the cluster's settings cannot be saved: {self._write_error}"
             yield warning("configuration", text, f"make room on the disk of {self._data_dir}")
+        if self._lacks_id:
+            text = f"the cluster's settings are not followed: {self._data_dir} lacks this node's id"
+            yield warning("configuration", text, "let the node read its files, or restart it")
         for name, value in self.own.options.items():
             try:
                 parse_shared(self.own, name, value, self._data_dir)
@@ -123,7 +127,7 @@ class SettingsSync:
         version = file_version(self._path)
         if version == self._file_version:
             return
-        await self._stop_if_replaced()
+        await self._wait_for_own_id()
         self._file_version = version
         self.own = await asyncio.to_thread(read_settings, self._data_dir)
         self._cluster.note_removed(self.own.removed)
@@ -137,10 +141,15 @@ class SettingsSync:
             self._has_changed = False
             await self._on_change()
 
-    async def _stop_if_replaced(self) -> None:
-        """After a ``join`` the copy belongs to another cluster, and waits for the next process."""
-        if await asyncio.to_thread(stored_node_id, self._data_dir) != self._node_id:
-            await asyncio.Event().wait()
+    async def _wait_for_own_id(self) -> None:
+        """After a ``join`` the copy belongs to another cluster, and waits for the next process.
+
+        The id returns if a mount or another owner has only hidden it.
+        """
+        while await asyncio.to_thread(stored_node_id, self._data_dir) != self._node_id:
+            self._lacks_id = True
+            await ticks.sleep(_TICK_S)
+        self._lacks_id = False
 
     async def _adopt_latest(self) -> None:
         """It also replaces a copy of the same version, which is damaged or has come second."""
@@ -148,7 +157,7 @@ class SettingsSync:
         if not latest.version or self.own.is_ahead_of(latest) or latest == self.own:
             self._write_error = ""
             return
-        await self._stop_if_replaced()
+        await self._wait_for_own_id()
         try:
             await asyncio.to_thread(write_settings, self._data_dir, latest)
         except OSError as error:

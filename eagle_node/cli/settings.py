@@ -27,7 +27,7 @@ from eagle_node.cli.output import print_json
 from eagle_node.cluster.virtual_ip import find_interface
 from eagle_node.common.errors import EagleError, StartError, Unavailable, UsageError
 from eagle_node.common.files import exists, is_directory, lock_file, write_atomically
-from eagle_node.common.text import value_without_secrets, without_secrets
+from eagle_node.common.text import format_size, value_without_secrets, without_secrets
 from eagle_node.config.config import OPTIONS, Config, Option
 from eagle_node.config.edit import toml_value, with_options
 from eagle_node.config.load import (
@@ -387,6 +387,8 @@ def _set_for_host(arguments: argparse.Namespace) -> None:
     """A dry run comes before the lock: it may wait for a pipe, and a refusal creates nothing."""
     read_once = cache(read_file)
     dry_run = _plan_for_host(arguments, read_once)
+    if dry_run.before is not None and dry_run.before.cache_size != dry_run.after.cache_size:
+        asyncio.run(_require_room_for_pins(dry_run.after))
     with dry_run.files.locked():
         change = _plan_for_host(arguments, read_once)
         files = change.files
@@ -401,6 +403,20 @@ def _set_for_host(arguments: argparse.Namespace) -> None:
         _print_activation(changed)
     if before and "proxy-listen" in changed:
         print_moved_proxy(before, after)
+
+
+async def _require_room_for_pins(loaded: Config) -> None:
+    """Raise `UsageError` for a ``cache-size`` that the running node would refuse."""
+    if not loaded.cache_size or running_node(loaded.data_dir) is None:
+        return
+    with suppress(Unavailable):
+        async with own_client(loaded) as api:
+            pinned = (await api.status()).cache.pinned_bytes
+        if pinned > loaded.cache_size:
+            raise UsageError(
+                f"cache-size must be at least {format_size(pinned)}, which pinned blobs hold; "
+                "eagle-node images lists what can be unpinned or removed"
+            )
 
 
 def require_member(config: Config) -> None:
@@ -686,4 +702,4 @@ def _print_activation(changed: Sequence[str]) -> None:
     elif set(changed) <= set(RELOADABLE):
         print("the node applies this now")
     else:
-        print("the node applies this as soon as no pull runs")
+        print("the node applies this as soon as no pull runs; eagle-node status says if it cannot")

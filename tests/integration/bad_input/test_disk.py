@@ -586,3 +586,16 @@ async def test_a_node_stops_while_a_reload_and_a_file_for_kept_images_hang(
             node.process.signal(signal.SIGHUP)
             await until(lambda: hanging_threads(node.process.pid) >= 2)
             assert await node.terminate() == 0
+
+
+async def test_a_reload_does_not_end_a_node_whose_disk_is_read_only(ext4: Path) -> None:
+    """It could not start again with the change."""
+    put_data_on(ext4, "a")
+    file = write(ext4.parent / "config.toml", "")
+    async with scripted_site(ext4.parent, "--cache-reserve=0", f"--config={file}") as here:
+        node = await here.node("a")
+        async with read_only(ext4):
+            write(file, 'tag-ttl = "7s"')
+            node.process.signal(signal.SIGHUP)
+            await node.until_status(lambda now: "to change tag-ttl, the" in str(now["problems"]))
+            await pull_blob(node, here.registry.add_random(MIB))

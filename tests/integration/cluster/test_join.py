@@ -838,13 +838,50 @@ async def test_a_host_that_has_missed_a_rotation_names_the_way_back(hosts: Hosts
     await late.until_status(lambda status: "join --force" in str(status["problems"]))
 
 
+async def test_a_node_keeps_the_clusters_settings_while_its_files_are_away(hosts: Hosts) -> None:
+    """So they are under a mount, or with another owner. Afterwards it follows changes again."""
+
+    def limit(status: dict[str, Any]) -> int:
+        return int(status["cache"]["limit_bytes"])
+
+    _, node = await hosts.cluster("a", "b")
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "1GB")
+    await node.until_status(lambda status: limit(status) == 10**9)
+    files = [node.directory / "data" / name for name in ("node-id", "cluster-settings.json")]
+    for path in files:
+        path.rename(path.with_suffix(".away"))
+    await node.until_status(lambda status: "lacks this node's id" in str(status["problems"]))
+    reloads = node.log().count("configuration reloaded")
+    node.process.signal(signal.SIGHUP)
+    await node.until_logged("configuration reloaded", count=reloads + 1)
+    assert limit(await node.status()) == 10**9
+    for path in files:
+        path.with_suffix(".away").rename(path)
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "2GB")
+    await node.until_status(lambda status: limit(status) == 2 * 10**9 and not status["problems"])
+
+
+async def test_commands_find_a_node_again_that_was_built_after_its_files_were_moved(
+    hosts: Hosts,
+) -> None:
+    (node,) = await hosts.cluster("a")
+    (node.directory / "data").rename(node.directory / "elsewhere")
+    write(hosts.config("a").parent / "conf.d" / SET_FILE, 'tag-ttl = "7s"\n')
+    node.process.signal(signal.SIGHUP)
+    await node.until_logged("advertising", count=2)
+    assert "has left its cluster" in await hosts.run("a", "leave")
+    assert await node.process.wait(timeout=10) == 0
+
+
 async def test_the_same_config_set_applies_a_value_that_the_node_has_refused(hosts: Hosts) -> None:
     (node,) = await hosts.cluster("a")
     digest = hosts.site.registry.add_random(3 * MIB)
     await pull_blob(node, digest)
     async with ApiClient(node.api_url) as api:
         await api.act(digest, "pin")
-        await hosts.run("a", "config", "set", "cache-size", "2MiB")
+        assert "at least 3.0 MiB" in await hosts.refused("a", "config", "set", "cache-size", "2MiB")
+        write(hosts.config("a").parent / "conf.d" / SET_FILE, 'cache-size = "2MiB"\n')
+        node.process.signal(signal.SIGHUP)
         await node.until_status(lambda status: "pinned blobs hold" in str(status["problems"]))
         await api.act(digest, "unpin")
     assert "nothing has changed" in await hosts.run("a", "config", "set", "cache-size", "2MiB")
