@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from msgspec import Struct
@@ -80,6 +80,8 @@ class Download:
         """Wakes its own tasks. It follows them, and the file's signal."""
         self.callers: list[Address] = []
         """The node of each call that waits for it, with this node as its seeder."""
+        self.on_refusal: list[Callable[[BlobRequest, Denied], None]] = []
+        """Called with each request whose credentials a source has refused."""
         self.trace = Trace()
         self._cache = cache
         self._requests = [request]
@@ -138,12 +140,17 @@ class Download:
         """The request whose credentials are used."""
         return self._requests[0]
 
-    def use_latest_credentials(self) -> bool:
-        """Drop the credentials in use, which were refused. False if there are no others."""
+    def use_latest_credentials(self, refusal: Denied) -> bool:
+        """Drop the credentials in use. False if there are no others."""
         if len(self._requests) < 2:
             return False
+        self._report(refusal)
         self._requests[0] = self._requests.pop()
         return True
+
+    def _report(self, refusal: Denied) -> None:
+        for listener in self.on_refusal:
+            listener(self.request, refusal)
 
     @property
     def progress(self) -> int:
@@ -203,6 +210,8 @@ class Download:
 
     def end(self, error: EagleError | None) -> None:
         """Give the outcome to all who wait, and release the file."""
+        if isinstance(error, Denied):
+            self._report(error)
         if not self.opened.done():
             has_failed = not isinstance(error, Denied | Downgrade | Unverifiable)
             self.trace.is_for_this_host = self._is_for_this_host and has_failed

@@ -105,7 +105,7 @@ class Fetcher:
                     await self._from_origin()
                 return
             except Denied as error:
-                if download.file is None or not download.use_latest_credentials():
+                if download.file is None or not download.use_latest_credentials(error):
                     raise
                 text = "%s continues with another client's credentials: %s"
                 log.info(text, download.digest, error)

@@ -2,12 +2,17 @@
 
 One connection carries the blob. A reader gets its own if no other will reach its bytes soon. If
 `Parallelism` allows more, they fetch the ranges that follow, in order.
+
+A node cannot renew a client's token, and a response outlasts the token of its request. So one
+connection requests all the rest shortly before the token expires.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -31,6 +36,7 @@ from eagle_node.download.origin_scheduler import OriginScheduler
 from eagle_node.download.parallelism import MIN_SIZE, Parallelism
 from eagle_node.download.resuming_stream import ResumingStream
 from eagle_node.registry.authorization import DENIAL_STATUSES, AuthorizationCache
+from eagle_node.registry.credentials import token_expiry
 from eagle_node.registry.responses import RequestedRange
 from eagle_node.storage.interface import BlobNotFound
 from eagle_node.upstream.interface import ByteSource
@@ -52,6 +58,9 @@ stopped waiting for uploads, and clients still wait."""
 _STRAGGLER_S = 4.0
 """Bytes that a slow connection will not reach in this time go to another one. A range is meant to
 take half as long."""
+_TOKEN_MARGIN_S = 30.0
+"""The rest is requested so long before a client's token expires. That allows for the ranges that
+still run, and for clocks that differ. A new token has 60 s or more (distribution's token spec)."""
 _RANGES_AHEAD = 3
 """For each connection, so many ranges may lie beyond the first missing byte."""
 
@@ -66,8 +75,11 @@ class OriginFetch:
         scheduler: OriginScheduler,
         parallelism: Parallelism,
         retries: int,
+        expires_at: float,
     ) -> None:
+        """``expires_at`` is the Unix time from which ``source`` refuses new requests."""
         self._download = download
+        self._expires_at = expires_at
         self._source = source
         self._scheduler = scheduler
         self._parallelism = parallelism
@@ -81,6 +93,11 @@ class OriginFetch:
         """Those of one parallel range. Others are left early, and lose their socket's buffer."""
         self._next_tick = 0.0
 
+    @property
+    def may_defer(self) -> bool:
+        """Whether bytes may be left for later requests."""
+        return time.time() < self._expires_at - _TOKEN_MARGIN_S
+
     async def run(self, age_s: float = 0.0) -> None:
         """Fetch until nothing that is wanted is missing. ``age_s`` is that of the permission.
 
@@ -93,7 +110,7 @@ class OriginFetch:
             file = await download.wait_opened()
             is_large = file.size >= MIN_SIZE
             async for _ in download.changed.changes(_PARALLEL_TICK_S if is_large else None):
-                if is_large and self._whole is None:
+                if is_large and self._whole is None and self.may_defer:
                     self._add_connections(tasks, file)
                 self._connect_readers(tasks, file, age_s)
                 if not self._connections and not file.window.wanted():
@@ -153,7 +170,7 @@ class OriginFetch:
         )
         stop = (run or rest).stop
         is_alone = self._parallelism.limit == 1 and not self._parallelism.is_trial_pending
-        if file.size < MIN_SIZE or is_alone or self._whole is not None:
+        if file.size < MIN_SIZE or is_alone or self._whole is not None or not self.may_defer:
             return self._stream(RequestedRange(offset, stop))
         size = self._parallelism.range_size(file.size - offset)
         return self._short_stream(file.layout.aligned(ByteRange(offset, min(stop, offset + size))))
@@ -432,7 +449,8 @@ class OriginSource:
         request = download.request
         note({"eagle.source": "registry"})
         source = self._upstreams.source(request.blob, request.credentials)
-        fetch = self._fetch_from(request.blob.registry, download, source)
+        expires_at = token_expiry(request.credentials)
+        fetch = self._fetch_from(request.blob.registry, download, source, expires_at)
         is_new = download.file is None or not download.file.pieces.here()
         if (
             request.is_whole
@@ -450,10 +468,14 @@ class OriginSource:
         if isinstance(error, DigestMismatch | SizeMismatch):
             self._upstreams.note_wrong_bytes(digest)
 
-    def _fetch_from(self, server: str, download: Download, source: ByteSource) -> OriginFetch:
+    def _fetch_from(
+        self, server: str, download: Download, source: ByteSource, expires_at: float = math.inf
+    ) -> OriginFetch:
         parallelism = self._parallelism.get(server) or Parallelism()
         self._parallelism[server] = parallelism
-        return OriginFetch(download, source, self._scheduler, parallelism, self._retries)
+        return OriginFetch(
+            download, source, self._scheduler, parallelism, self._retries, expires_at
+        )
 
     async def _wait_for_turn(self, download: Download, fetch: OriginFetch) -> None:
         """Queue behind other downloads, if a HEAD request tells the readers the size."""
@@ -461,7 +483,7 @@ class OriginSource:
             return
         with self._scheduler.waiting(download):
             pause_s = _FIRST_SEGMENT_S if download.request.blob.url_path else _KEEPALIVE_S
-            while not await self._scheduler.wait_turn(download, file, pause_s):
+            while fetch.may_defer and not await self._scheduler.wait_turn(download, file, pause_s):
                 pause_s = _KEEPALIVE_S
                 try:
                     await fetch.fetch_one_segment(file)

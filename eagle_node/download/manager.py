@@ -132,12 +132,10 @@ class DownloadManager:
     def _revoke_when_denied(self, download: Download) -> None:
         """A refusal of a download ends the client's permissions, as that of a check does."""
 
-        def revoke(finished: asyncio.Future[None]) -> None:
-            if not finished.cancelled() and isinstance(error := finished.exception(), Denied):
-                request = download.request
-                self._authorizations.revoke(request.blob, request.credentials, error)
+        def revoke(request: BlobRequest, refusal: Denied) -> None:
+            self._authorizations.revoke(request.blob, request.credentials, refusal)
 
-        download.finished.add_done_callback(revoke)
+        download.on_refusal.append(revoke)
 
     async def _open_new(self, request: BlobRequest) -> OpenBlob:
         download = self.prefetch(request)

@@ -175,6 +175,13 @@ class _Decision(Struct, frozen=True):
     """The time of the permission that is on disk."""
 
 
+class _Token(Struct, frozen=True):
+    """What this node has seen when a token was issued."""
+
+    login: Credentials
+    expires_at: float
+
+
 class RepositoryDenials:
     """When each client was last denied a repository. All caches of a node share one record.
 
@@ -238,8 +245,8 @@ class AuthorizationCache:
         self._in_flight = SingleFlight[tuple[Subject, bool], BlobPermission]("authorization check")
         self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
         self._denials = denials or RepositoryDenials(limit)
-        self._logins = BoundedDict[bytes, Credentials](_MAX_TOKENS)
-        """The login for which each token was issued, by a hash of registry and token."""
+        self._tokens = BoundedDict[bytes, _Token](_MAX_TOKENS)
+        """By a hash of registry and token."""
         self._token_scopes = ExpiringDict[bytes, None](_MAX_TOKENS, clock=clock)
         """Hashes of each unexpired token with a repository for which it was requested."""
 
@@ -301,7 +308,8 @@ class AuthorizationCache:
         Until it expires, it has the login's stale permissions in ``repositories``: a token service
         may answer while its registry is down.
         """
-        self._logins[self.salted(registry, credentials=token).digest()] = login
+        key = self.salted(registry, credentials=token).digest()
+        self._tokens[key] = _Token(login, self._clock() + lifetime_s)
         for name in repositories:
             scope = self._token_scope(Repository(registry, name), token)
             self._token_scopes.set(scope, None, ttl_s=lifetime_s)
@@ -311,9 +319,20 @@ class AuthorizationCache:
 
     def login_of(self, blob: BlobRef, credentials: Credentials) -> Credentials | None:
         """The login for which a token of the blob's registry was issued; None if it is unknown."""
-        if not self._logins or blob.url_path:
+        token = self._token(blob, credentials)
+        return None if token is None else token.login
+
+    def _token(self, blob: BlobRef, credentials: Credentials) -> _Token | None:
+        if not self._tokens or blob.url_path:
             return None
-        return self._logins.get(self.salted(blob.registry, credentials=credentials).digest())
+        return self._tokens.get(self.salted(blob.registry, credentials=credentials).digest())
+
+    def _is_for_expiry(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> bool:
+        """Whether a token may be denied only for its age. That says nothing about its login."""
+        if 'error="invalid_token"' in (denial.challenge or ""):  # RFC 6750 section 3.1
+            return True
+        token = self._token(blob, credentials)
+        return denial.status == 401 and token is not None and self._clock() >= token.expires_at
 
     def forget(self, blob: BlobRef, credentials: Credentials) -> None:
         """Invalidate the decision after this client has pushed or deleted ``blob``.
@@ -443,7 +462,7 @@ class AuthorizationCache:
         """Revoke the permissions that ``denial`` contradicts. The denial itself is not cached."""
         if denial.status not in DENIAL_STATUSES:
             return
-        is_expired = 'error="invalid_token"' in (denial.challenge or "")  # RFC 6750 section 3.1
+        is_expired = self._is_for_expiry(blob, credentials, denial)
         if not is_expired and (login := self.login_of(blob, credentials)) is not None:
             self.revoke(blob, login, denial)
         if is_expired:

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import fnmatch
 import logging
+import math
 import os
 import re
 import shutil
@@ -69,6 +70,23 @@ def forwarded_credentials(authorization: str) -> Anonymous | ClientCredentials:
 def authorization_of(credentials: Credentials) -> str:
     """The header to forward to another node; empty for anonymous access."""
     return credentials.authorization if isinstance(credentials, ClientCredentials) else ""
+
+
+class _Claims(Struct):
+    exp: float = math.inf
+
+
+def token_expiry(credentials: Credentials) -> float:
+    """The Unix time at which a client's token says that it expires; infinite if it says nothing.
+
+    Most registries issue JWTs (RFC 7519 section 4.1.4). The signature is not verified.
+    """
+    match authorization_of(credentials).split("."):
+        case [header, claims, _] if header.lower().startswith("bearer "):
+            with suppress(ValueError, RecursionError):
+                text = base64.urlsafe_b64decode(f"{claims}==")
+                return msgspec.json.decode(text, type=_Claims).exp
+    return math.inf
 
 
 def identity_of(credentials: Credentials) -> str:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import os
 import socket
+import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import lru_cache, partial
@@ -101,6 +103,12 @@ def refusal() -> Denied:
     return Denied("no", status=401, code="UNAUTHORIZED", challenge='Basic realm="r"')
 
 
+def token_for(seconds: float) -> ClientCredentials:
+    """A JWT that says that it expires after this time."""
+    claims = base64.urlsafe_b64encode(b'{"exp": %f}' % (time.time() + seconds))
+    return ClientCredentials(f"Bearer e30.{claims.decode().rstrip('=')}.signature")
+
+
 async def for_ever(*_: object) -> None:
     await asyncio.Event().wait()
 
@@ -124,6 +132,8 @@ class MemorySource:
         self.may_answer = asyncio.Event()
         self.may_answer.set()
         self.has_ranges = True
+        self.pause_s = 0.0
+        """Each connection waits so long after each chunk."""
         self.refusals: dict[int, Exception] = {}
         """What the n-th connection is refused with."""
         self.breaks: dict[int, int] = {}
@@ -168,7 +178,7 @@ class MemorySource:
             self.sent += len(part)
             self._changed.notify()
             yield part
-            await asyncio.sleep(0)
+            await asyncio.sleep(self.pause_s)
         if cut < end and self.break_with is not None:
             raise self.break_with
 

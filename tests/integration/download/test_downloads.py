@@ -122,6 +122,8 @@ async def test_a_denied_download_continues_with_the_latest_credentials(
     source.may_send.set()
     assert set(await asyncio.gather(*clients)) == {DATA}
     assert node.origins.fetched == [RIGHT, tokens[-1]]
+    has_permission = [node.authorizations.get(BLOB, each) is not None for each in tokens]
+    assert has_permission == [False, True, True]
 
 
 async def test_a_size_that_is_only_stated_evicts_nothing(nodes: Nodes) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext, suppress
+from typing import Any
 
 import pytest
 
@@ -11,6 +12,8 @@ from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
+from eagle_node.download.from_origin import OriginSource
+from eagle_node.download.parallelism import Parallelism
 from eagle_node.registry.responses import RangesNotSupported
 from tests.integration.download.builders import (
     CHUNK,
@@ -20,9 +23,12 @@ from tests.integration.download.builders import (
     Nodes,
     blob_of,
     refusal,
+    token_for,
 )
 from tests.support import KIB, MIB
 from tests.support.layers import random_bytes
+from tests.support.origin import NAME
+from tests.support.waiting import until
 
 SIZE = 12 * MIB + 9
 DATA = random_bytes(SIZE)
@@ -251,3 +257,31 @@ async def test_stopping_closes_every_connection(nodes: Nodes, node: LocalNode, c
     assert source.live == 0
     with pytest.raises(Unavailable, match="cancelled"):
         await reading
+
+
+class FourConnections(Parallelism):
+    """As after trials that have paid. A busy machine would make none."""
+
+    def update(self, now: float, **_: Any) -> None:
+        self.limit = 4
+
+
+class ParallelOrigin(OriginSource):
+    def __init__(self, *parts: Any, **options: Any) -> None:
+        super().__init__(*parts, **options)
+        self._parallelism[NAME] = FourConnections()
+
+
+async def test_one_response_has_all_the_rest_before_a_clients_token_expires(nodes: Nodes) -> None:
+    """Parallel ranges end 30 s before that."""
+    node = await nodes.start(origin_source=ParallelOrigin)
+    source = node.origins.add(data := random_bytes(48 * MIB))
+    source.pause_s = 0.05
+    node.origins.allowed.add(token := token_for(30 + 3))
+    reading = nodes.start_reading(node, blob_of(data), who=token)
+    await source.until(opened=4)
+    await until(lambda: source.live == 1 and source.opened[-1][1] is None)
+    assert source.sent < len(data) // 2
+    node.origins.allowed.remove(token)
+    source.pause_s = 0.0
+    assert await reading == data

@@ -12,6 +12,7 @@ from eagle_node.cache.window import Reading
 from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.ranges import ByteRange
 from eagle_node.download.download import Download
+from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.responses import RangesNotSupported
 from tests.integration.download.builders import (
     RIGHT,
@@ -20,6 +21,7 @@ from tests.integration.download.builders import (
     Nodes,
     blob_of,
     refusal,
+    token_for,
 )
 from tests.support import MIB
 from tests.support.layers import random_bytes
@@ -48,10 +50,12 @@ class Seeder:
         self.node = await nodes.start(clock=lambda: self.now, link_rate=lambda: self.rate)
         self.peer.enter_context(self.node.scheduler.has_downloaders())
 
-    async def request(self, size: int = SIZE) -> tuple[Download, MemorySource]:
+    async def request(
+        self, size: int = SIZE, who: Credentials = RIGHT
+    ) -> tuple[Download, MemorySource]:
         """Request another blob."""
         source = self.node.origins.add(random_bytes(size, len(self.sources)), hold_at=MIB)
-        request = await self.node.manager.request(blob_of(source.data), RIGHT)
+        request = await self.node.manager.request(blob_of(source.data), who)
         download = self.node.downloads.start(request)
         download.add_client(request)
         self.downloads.append(download)
@@ -152,6 +156,13 @@ async def test_a_blob_that_its_manifest_calls_small_costs_no_head_request(
     second, _ = await seeder.request()
     assert (await second.wait_opened()).size == SIZE
     assert len(seeder.node.origins.checked) == heads
+
+
+async def test_a_blob_leaves_the_queue_before_its_clients_token_expires(seeder: Seeder) -> None:
+    seeder.node.origins.allowed.add(token := token_for(20))
+    _, source = await seeder.request(who=token)
+    await source.until(opened=1)
+    assert source.opened == [(0, None)]
 
 
 async def test_a_range_request_is_not_queued(seeder: Seeder) -> None:

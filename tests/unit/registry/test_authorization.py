@@ -434,6 +434,19 @@ async def test_a_refusal_ends_the_stale_permissions_that_a_token_has_from_its_lo
     assert await env.check(TOKEN) == "down"
 
 
+@pytest.mark.parametrize(("age_s", "expected"), [(59, "down"), (60, "fresh")])
+async def test_the_refusal_of_an_expired_token_leaves_its_login_its_permissions(
+    env: Setup, age_s: float, expected: str
+) -> None:
+    """This registry does not say that the token has expired."""
+    await env.check(PASSWORD)
+    env.cache.token_issued(BLOB.registry, TOKEN, PASSWORD, [BLOB.repository.name], 60)
+    env.fail(Denied("no", status=401, code="", challenge='Bearer realm="r"'), after_s=age_s)
+    assert await env.check(TOKEN, SIBLING) == 401
+    env.fail(DOWN)
+    assert await env.check(PASSWORD) == expected
+
+
 async def test_a_renewal_asks_only_for_old_permissions_and_ends_at_a_failure(env: Setup) -> None:
     half_s = LIMIT_S / 2
     for error, pause_s, requests in (

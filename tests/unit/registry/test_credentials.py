@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import logging
+import math
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,6 +31,7 @@ from eagle_node.registry.credentials import (
     basic,
     parse_docker_config,
     parse_helper_reply,
+    token_expiry,
 )
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import BlobRef, Repository
@@ -379,3 +381,25 @@ def test_without_a_key_a_seeder_from_the_gossip_is_untrusted_even_on_loopback() 
     assert [each for each in reported if trust.may_see_credentials(each)] == [own, HERE]
     encrypted = trust_of(encrypted=True)
     assert all(map(encrypted.may_see_credentials, reported))
+
+
+@pytest.mark.parametrize(
+    ("claims", "expected"),
+    [
+        (b'{"exp": 1800000000, "sub": "???>>>"}', 1_800_000_000),
+        (b'{"exp":1.5}', 1.5),
+        (b"{}", math.inf),
+        (b'{"exp": "soon"}', math.inf),
+        (b"[1]", math.inf),
+        (b"\xff", math.inf),
+    ],
+)
+def test_a_jwt_says_when_it_expires(claims: bytes, expected: float) -> None:
+    encoded = base64.urlsafe_b64encode(claims).decode().rstrip("=")
+    assert token_expiry(ClientCredentials(f"Bearer e30.{encoded}.signature")) == expected
+
+
+@given(st.text())
+def test_any_other_token_has_no_known_expiry(text: str) -> None:
+    for header in (f"Bearer {text}", f"Bearer e30.{text}.signature"):
+        assert token_expiry(ClientCredentials(header)) == math.inf
