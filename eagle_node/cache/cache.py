@@ -663,7 +663,9 @@ class BlobCache:
 
     def _forget_unreadable(self, stored: StoredBlob, error: OSError) -> None:
         digest = stored.digest
-        if digest in self._blobs:
+        if self.space.is_pinned(digest) and not files.is_loss(error):
+            self.space.forget_until_restart(digest)  # it may be the only copy
+        elif digest in self._blobs:
             self.space.remove(digest)
         elif digest in self._inventory.suspended:
             self.space.delete_suspended(digest)

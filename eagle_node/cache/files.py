@@ -233,14 +233,15 @@ def load(
 ) -> LoadedBlob:
     """Open a stored blob.
 
-    Raises `OSError` if the blob is lost, and `DiskFailure` if it cannot be opened now.
+    Raises `OSError` if the blob is lost or unreadable (`is_loss`), and `DiskFailure` if this
+    process cannot open it now.
     """
     try:
         with disk.reading():
             data = _open_existing(directory / DATA)
             header, hashes = _read_hashes(directory, size)
     except OSError as error:
-        if error.errno in PROCESS_LIMITS:
+        if error.errno in PROCESS_LIMITS or isinstance(error, PermissionError):
             raise DiskFailure(f"cannot open {directory}: {error.strerror}") from error
         raise
     files = BlobFiles(disk, data)
@@ -260,6 +261,11 @@ def load(
         files.save_verified(size, header.origin if header else UNKNOWN, hasher.hashes)
     computed = PieceHashes(layout_of(size), hasher.hashes, is_complete=True)
     return LoadedBlob(files, computed, was_damaged=not is_other_format)
+
+
+def is_loss(error: OSError) -> bool:
+    """Whether an error of `load` is final. Others, such as EIO and ESTALE, may pass."""
+    return error.errno in (0, errno.ENOENT, errno.ENOTDIR, errno.EISDIR)
 
 
 def revoke_verdicts(disk: Disk, root: Path, digests: Iterable[Digest]) -> None:
@@ -386,7 +392,10 @@ def recover(root: Path) -> list[StoredBlob]:
             found.append(_inspect(directory, digest))
         except PermissionError:
             closed.append(directory)
-        except (OSError, ValueError):
+        except (OSError, ValueError) as error:
+            if isinstance(error, OSError) and not is_loss(error):
+                log.warning("%s is left alone until the next start: %s", directory, error.strerror)
+                continue
             shutil.rmtree(directory, ignore_errors=True)
             removed += 1
     if closed:

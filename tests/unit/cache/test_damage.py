@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import resource
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +21,8 @@ from eagle_node.common.metrics import Metrics, total
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, digest_of
 from tests.support.clock import ManualClock
+from tests.support.limits import without_descriptors
+from tests.support.users import NOBODY
 from tests.unit.cache.builders import (
     MIB,
     complete,
@@ -203,13 +204,36 @@ async def test_a_directory_that_returns_keeps_its_blobs_for_the_next_start(tmp_p
 
 async def test_a_lack_of_descriptors_loses_no_blob(cache: BlobCache) -> None:
     await ingest(cache, DATA)
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    with without_descriptors():
+        assert await cache.open(DIGEST) is None
+    assert await read_back(cache, DIGEST) == DATA
+
+
+async def test_another_owner_for_a_moment_loses_no_blob(cache: BlobCache) -> None:
+    await ingest(cache, DATA)
+    (cache.directory(DIGEST) / "data").chmod(0o600)
+    os.seteuid(NOBODY)
     try:
         assert await cache.open(DIGEST) is None
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        os.seteuid(0)
     assert await read_back(cache, DIGEST) == DATA
+
+
+async def test_an_error_that_may_pass_deletes_no_pinned_blob(root: Path) -> None:
+    """Nor does a start meanwhile. A link to itself fails each read, as a disk with EIO does."""
+    async with make_cache(root) as cache:
+        await cache.space.pin(await ingest(cache, DATA), pinned=True)
+        data = cache.directory(DIGEST) / "data"
+        aside = data.rename(data.with_name("aside"))
+        data.symlink_to(data)
+        assert await cache.open(DIGEST) is None
+        assert (DIGEST in cache, cache.space.needs_restart) == (False, True)
+    async with make_cache(root) as cache:
+        assert DIGEST not in cache
+    aside.rename(data)
+    async with make_cache(root) as cache:
+        assert await read_back(cache, DIGEST) == DATA
 
 
 @pytest.mark.parametrize(("name", "offset"), [("data", PIECE), ("hashes", HEADER + 32)])

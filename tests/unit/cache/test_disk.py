@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import resource
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -20,6 +19,7 @@ from eagle_node.common.errors import DiskFailure, Overloaded
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.threads import started_executor
 from eagle_node.common.values import digest_of
+from tests.support.limits import without_descriptors
 from tests.support.process import run
 from tests.support.waiting import until
 from tests.unit.cache.builders import (
@@ -106,13 +106,8 @@ async def test_a_disk_that_fills_up_is_out_of_use_until_it_has_room(root: Path) 
 
 async def test_a_lack_of_descriptors_does_not_take_the_disk_out_of_use(cache: BlobCache) -> None:
     await ingest(cache, OTHER)
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
-    try:
-        with pytest.raises(DiskFailure, match="Too many open files"):
-            await ingest(cache, DATA)
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    with without_descriptors(), pytest.raises(DiskFailure, match="Too many open files"):
+        await ingest(cache, DATA)
     assert not cache.problem
     assert await ingest(cache, DATA) in cache
 
