@@ -328,7 +328,6 @@ class Discovery:
         self._own = own
         self._dns_server = dns_server
         self._min_interval_s = min_interval_s
-        self._dns: Dns | None = None
         self._tasks = TaskSet()
         self._found: dict[JoinTarget, frozenset[Address]] = {}
         self._changed = asyncio.Event()
@@ -342,8 +341,6 @@ class Discovery:
 
     async def __aexit__(self, *_: object) -> None:
         await self._tasks.cancel()
-        if self._dns is not None:
-            await self._dns.aclose()
 
     def addresses(self, *targets: JoinTarget) -> frozenset[Address]:
         """The last addresses of these targets or of all, without this node's. Hosts are IPs."""
@@ -373,21 +370,28 @@ class Discovery:
             await self._follow_name(target)
 
     async def _follow_name(self, target: Address | DnsTarget) -> None:
-        """Resolve a name again when its TTL expires. An error keeps the last addresses."""
-        if self._dns is None:
-            self._dns = Dns(self._dns_server)
-        dns = self._dns
+        """Resolve a name again when its TTL expires.
+
+        After a failure a new resolver reads ``resolv.conf`` again. c-ares notices no change behind
+        a link or a bind mount.
+        """
         while True:
-            try:
-                ttls = await dns.find(target)
-            except Unavailable as error:
-                ttls = {}
-                self._record(target, str(error))
-            else:
-                self._set(target, frozenset(ttls))
-                self._record(target, "" if ttls else "the name has no addresses")
-            ttl_s = min(ttls.values(), default=0.0)
-            await asyncio.sleep(min(max(ttl_s, self._min_interval_s), _MAX_INTERVAL_S))
+            async with aclosing(Dns(self._dns_server)) as dns:
+                while ttls := await self._look_up(dns, target):
+                    ttl_s = min(ttls.values())
+                    await asyncio.sleep(min(max(ttl_s, self._min_interval_s), _MAX_INTERVAL_S))
+            await asyncio.sleep(self._min_interval_s)
+
+    async def _look_up(self, dns: Dns, target: Address | DnsTarget) -> dict[Address, float]:
+        """As `Dns.find`, and records the outcome. An error keeps the last addresses."""
+        try:
+            ttls = await dns.find(target)
+        except Unavailable as error:
+            self._record(target, str(error))
+            return {}
+        self._set(target, frozenset(ttls))
+        self._record(target, "" if ttls else "the name has no addresses")
+        return ttls
 
     async def _follow_mdns(self, target: MdnsTarget) -> None:
         """Run multicast DNS, and retry while the interface is missing."""

@@ -19,6 +19,7 @@ from tests.support.netns import Host, network
 from tests.support.node import (
     DEFAULT_PORT,
     EAGLE_NODE,
+    ELECTED,
     UNMEASURED,
     Node,
     cluster_key,
@@ -261,6 +262,20 @@ async def test_a_seeder_that_starts_without_dns_finds_its_own_name_later(tmp_pat
         for layer in image.layers:
             await pull_blob(node, layer.digest)
         assert "no progress" not in node.log()
+
+
+async def test_a_node_joins_by_name_once_resolv_conf_has_a_server(tmp_path: Path) -> None:
+    """The file is a bind mount, as in a container."""
+    async with site(tmp_path, *ELECTED, DEFAULT_PORT, UNMEASURED, hosts=["a", "b"]) as here:
+        a = here.net["a"]
+        await here.node("a", f"--join={a.address}")
+        records = [f"host-record=a.lan,{a.address}"]
+        await here.enter(dns_server(tmp_path, a.address, 53, records, namespace=a.namespace))
+        conf = write(tmp_path / "resolv.conf", "")
+        node = await here.node("b", "--join=a.lan", program=(*with_resolv_conf(conf), *EAGLE_NODE))
+        await node.until_logged("cannot resolve a.lan")
+        conf.write_text(f"nameserver {a.address}\n")
+        await node.until_status(lambda status: len(status["cluster"]["members"]) == 2)
 
 
 async def test_a_seeder_finds_its_own_address_with_a_scope(tmp_path: Path) -> None:
