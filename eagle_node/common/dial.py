@@ -336,6 +336,11 @@ def client_tls_context(ca_file: Path | None) -> ssl.SSLContext:
     It verifies a server as clients in Go do, such as container runtimes and etcdctl.
     """
     context = ssl.create_default_context(cafile=ca_file)
+    bundle = None if ca_file else ssl.get_default_verify_paths().cafile
+    if bundle and not context.cert_store_stats()["x509"]:
+        # OpenSSL has ignored the error, which may pass. An empty bundle leaves the directory's CAs.
+        with suppress(ssl.SSLError, PermissionError):
+            context.load_verify_locations(cafile=bundle)
     # Python refuses certificates that break RFC 5280 in a detail, such as those of private
     # authorities without an Authority Key Identifier.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT

@@ -48,7 +48,7 @@ class TlsContexts:
         try:
             return await self._cached[files].get(registry, own=own)
         except OSError as error:
-            names = ", ".join(str(file) for file in files if file is not None)
+            names = ", ".join(str(file) for file in files if file is not None) or "the system's CAs"
             why = error.strerror or error
             raise Unavailable(
                 f"cannot use the TLS files of registry {registry.name} ({names}): {why}"

@@ -210,9 +210,10 @@ def _addresses(lines: Iterable[str]) -> list[Address]:
 
 
 def _read_marker(path: Path) -> list[str]:
+    """Raises `OSError` for an error that may pass while the file stays as it is."""
     try:
         return path.with_name(_TRUSTED_NAME).read_text().split()
-    except (OSError, UnicodeError):
+    except (FileNotFoundError, NotADirectoryError, PermissionError, UnicodeError):
         return []
 
 
@@ -347,19 +348,21 @@ class LocalCaFile:
     async def _reload(self) -> None:
         async with self._reading:
             version = await asyncio.to_thread(lambda: [*map(file_version, self._files)])
-            if version != self._version:
-                self._certificates = await asyncio.to_thread(self._read)
+            if version == self._version:
+                return
+            try:
                 self._targets = await asyncio.to_thread(marked_targets, self._path)
                 self._only = await asyncio.to_thread(trusted_only_for, self._path)
+                self._certificates = await asyncio.to_thread(self._read)
                 self._version = version
+            except (UsageError, OSError) as error:
+                remedy = f"repair that, or make a new CA: {self._command('init')}"
+                self._certificates = CannotIntercept(str(error), remedy)
+                self._version = None  # the cause may pass while the files stay as they are
 
     def _read(self) -> HostCertificates | CannotIntercept:
-        try:
-            ca = load(self._path)
-        except UsageError as error:
-            remedy = f"repair that, or make a new CA: {self._command('init')}"
-            return CannotIntercept(str(error), remedy)
-        if ca is None:
+        """Raises `UsageError` and `OSError`."""
+        if (ca := load(self._path)) is None:
             return CannotIntercept("there is no local CA", f"make one: {self._command('init')}")
         if not is_trusted(ca, self._path):
             return CannotIntercept(

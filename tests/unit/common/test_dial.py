@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 
@@ -21,12 +22,15 @@ from eagle_node.common.dial import (
     RefusedAddress,
     ResolvedAddress,
     Resolver,
+    client_tls_context,
     dial,
     is_peer,
     is_restricted,
     peer_filter,
 )
 from eagle_node.common.net import Address
+from tests.support import write
+from tests.support.limits import without_descriptors
 from tests.support.process import run
 from tests.support.waiting import until
 
@@ -211,3 +215,13 @@ async def test_an_unknown_name_and_a_timeout_are_different_errors(
     with pytest.raises(kind, match=f"host name r.test {text} .*DNS server.*/etc/resolv") as caught:
         await Resolver(ask=ask).addresses("r.test")
     assert caught.type is kind
+
+
+def test_a_failure_to_read_the_systems_cas_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """OpenSSL would return a context that trusts nobody, and the node would keep it."""
+    monkeypatch.setenv("SSL_CERT_FILE", str(write(tmp_path / "bundle.pem", "")))
+    client_tls_context(None)
+    with without_descriptors(), pytest.raises(OSError, match="Too many open files"):
+        client_tls_context(None)

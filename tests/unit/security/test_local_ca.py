@@ -16,6 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from eagle_node.common.errors import UsageError
 from eagle_node.security import local_ca
 from eagle_node.security.local_ca import CannotIntercept, HostCertificates, LocalCa, LocalCaFile
+from tests.support.limits import without_descriptors
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 
@@ -174,6 +175,15 @@ async def why_unusable(file: LocalCaFile, host: str = "ghcr.io") -> str:
     except CannotIntercept as error:
         return str(error)
     return ""
+
+
+async def test_a_failed_read_is_not_remembered(path: Path) -> None:
+    local_ca.save(made := new_ca(), path)
+    local_ca.mark_trusted(made, path)
+    file = LocalCaFile(path)
+    with without_descriptors():
+        assert "Too many open files" in await why_unusable(file)
+    assert await why_unusable(file) == ""
 
 
 async def test_a_running_node_reloads_the_file(path: Path) -> None:
