@@ -133,6 +133,8 @@ async def run_node(
                 try:
                     await _start(parts, reloader, clones)
                 except (StartError, UsageError) as error:
+                    if former is None and is_rebuilt:  # systemd retries only a `StartError`
+                        raise StartError(str(error)) from error
                     if former is None:
                         raise
                     refusal = Refusal(loaded, f"configuration not reloaded: {error}")

@@ -29,6 +29,7 @@ from eagle_node.config.shared import SHARED_OPTIONS, SharedSettings, read_settin
 from eagle_node.config.values import Role
 from eagle_node.preheat.keeper import checked_name
 from eagle_node.registry.endpoints import Endpoints
+from eagle_node.security.cluster_key import load_key_file
 from eagle_node.storage.interface import check_url
 
 log = logging.getLogger(__name__)
@@ -117,6 +118,8 @@ class Reloader:
         self._has_reloaded = asyncio.Event()
         self._one_reload = asyncio.Lock()
         self._waits_since: float | None = None
+        self._obstacle = ""
+        """Why the node could not start again."""
         self.on_reload: list[Callable[[], None]] = []
         """Called after each reload of a valid configuration."""
 
@@ -152,7 +155,6 @@ class Reloader:
             if is_refused:
                 config = with_rebuilt(config, self.loaded)
             check_usable(config)
-            await self._require_writable_for(config)
             token_file = parts.config.api_token_file
             token = await start_thread(read_token, token_file) if token_file else None
         except (UsageError, Overloaded) as error:
@@ -194,7 +196,7 @@ class Reloader:
                 await asyncio.sleep(random.uniform(0, min(spread_s, _MAX_SPREAD_S)))
             self._waits_since = monotonic()
             while self._must_leave() or self._waiting():
-                if self._must_leave() or self._parts.is_idle():
+                if self._must_leave() or await self._may_rebuild():
                     self._parts.begin_rebuild()
                     log.info("the node starts again to apply %s", self._waiting() or "its removal")
                     return
@@ -237,17 +239,24 @@ class Reloader:
             text = f"a restart is needed for {pending}"
             yield warning("configuration", text, "systemctl restart eagle-node")
         is_late = self._waits_since and monotonic() - self._waits_since > _MAX_SILENT_WAIT_S
-        if is_late and (waiting := self._waiting()):
+        if self._obstacle and (waiting := self._waiting()):
+            text = f"{waiting} cannot change yet: {self._obstacle}"
+            yield warning("configuration", text, "repair that, and the node applies the change")
+        elif is_late and (waiting := self._waiting()):
             text = f"{waiting} will change when no pull runs, but this node is always busy"
             yield warning("configuration", text, "systemctl restart eagle-node")
 
-    async def _require_writable_for(self, config: Config) -> None:
-        """The node serves without its data directory, but would end if it were built again."""
-        data_dir = self._parts.config.data_dir
-        names = [name for name in differences(self._parts.config, config) if name in REBUILT]
-        if names and (reason := await start_thread(_why_not_writable, data_dir)):
-            need = f"to change {', '.join(names)}, the node must write in {data_dir}"
-            raise UsageError(f"{need}: {reason}")
+    async def _may_rebuild(self) -> bool:
+        """Whether the node is idle, and could start again. If not, it would end."""
+        if not self._parts.is_idle():
+            return False
+        try:
+            await start_thread(_check_files, self._parts.config)
+        except (UsageError, Overloaded) as error:
+            self._obstacle = str(error)
+            return False
+        self._obstacle = ""
+        return self._parts.is_idle() and bool(self._waiting())
 
     def _is_refused(self, config: Config) -> bool:
         if self.refusal is None:
@@ -287,14 +296,19 @@ class Reloader:
         return ", ".join(name for name in names if name not in (*RELOADABLE, *REBUILT))
 
 
-def _why_not_writable(directory: Path) -> str:
-    """Empty if a node can start there, which it also can on a full disk; blocks."""
+def _check_files(config: Config) -> None:
+    """Raise `UsageError` for a file that a start needs, and a running node does not; blocks."""
+    if config.cluster_key_file:
+        load_key_file(config.cluster_key_file)
+    if config.api_token_file:
+        read_token(config.api_token_file)
+    if config.webhook_token_file and config.webhook_listen:
+        read_token(config.webhook_token_file)
     try:
-        tempfile.TemporaryFile(dir=directory).close()
+        tempfile.TemporaryFile(dir=config.data_dir).close()
     except OSError as error:
-        if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS, errno.EIO):
-            return str(error.strerror)
-    return ""
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.ENOENT):  # a start copes
+            raise UsageError(f"cannot write in {config.data_dir}: {error.strerror}") from error
 
 
 def with_rebuilt(old: Config, new: Config) -> Config:

@@ -434,7 +434,7 @@ def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
         raise UsageError(f"settings of the cluster need a cluster key; {GET_A_KEY}")
     if not loaded.in_cluster:
         raise UsageError("nodes with static roles share no settings; leave out --cluster")
-    if not os.access(loaded.data_dir, os.W_OK):
+    if os.geteuid() != 0 and not os.access(loaded.data_dir, os.W_OK):
         raise UsageError(f"cannot write in {loaded.data_dir}; run this as root")
     require_member(loaded)
     if running_node(loaded.data_dir) is None:

@@ -597,5 +597,5 @@ async def test_a_reload_does_not_end_a_node_whose_disk_is_read_only(ext4: Path) 
         async with read_only(ext4):
             write(file, 'tag-ttl = "7s"')
             node.process.signal(signal.SIGHUP)
-            await node.until_status(lambda now: "to change tag-ttl, the" in str(now["problems"]))
+            await node.until_status(lambda now: "tag-ttl cannot change yet" in str(now["problems"]))
             await pull_blob(node, here.registry.add_random(MIB))

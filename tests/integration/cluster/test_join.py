@@ -861,6 +861,17 @@ async def test_a_node_keeps_the_clusters_settings_while_its_files_are_away(hosts
     await node.until_status(lambda status: limit(status) == 2 * 10**9 and not status["problems"])
 
 
+async def test_a_change_waits_while_the_node_could_not_read_its_key(hosts: Hosts) -> None:
+    (node,) = await hosts.cluster("a")
+    key = hosts.key_file("a").read_text()
+    hosts.key_file("a").write_text("")
+    await hosts.run("a", "config", "set", "tag-ttl", "7s")
+    await node.until_status(lambda status: "tag-ttl cannot change yet" in str(status["problems"]))
+    hosts.key_file("a").write_text(key)
+    await node.until_logged("advertising", count=2)
+    await node.until_status(lambda status: not status["problems"])
+
+
 async def test_commands_find_a_node_again_that_was_built_after_its_files_were_moved(
     hosts: Hosts,
 ) -> None:
