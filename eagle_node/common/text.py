@@ -5,7 +5,10 @@
 
 from __future__ import annotations
 
+import math
 import re
+from contextlib import suppress
+from datetime import UTC, datetime
 from fractions import Fraction
 from urllib.parse import parse_qsl, quote
 
@@ -73,6 +76,27 @@ def is_signed(url: str) -> bool:
     """Whether the query of a URL or path contains a signature or token."""
     query = parse_qsl(url.partition("?")[2], keep_blank_values=True)
     return any(is_secret_parameter(name) for name, _ in query)
+
+
+def signature_expiry(url: str) -> float:
+    """The Unix time at which a signed URL says that it expires; infinite if it says nothing.
+
+    CloudFront and older signatures have that time in ``Expires``, and Azure has it in ``se``.
+    Version 4 of S3, GCS and OSS has a date and a lifetime.
+    """
+    query = {name.lower(): value for name, value in parse_qsl(url.partition("?")[2])}
+    with suppress(ValueError, KeyError, OverflowError):
+        for prefix in _SECRET_PREFIXES:
+            if lifetime_s := query.get(f"{prefix}expires"):
+                return _unix_time(query[f"{prefix}date"]) + int(lifetime_s)
+        return _unix_time(query["se"]) if "se" in query else float(int(query["expires"]))
+    return math.inf
+
+
+def _unix_time(text: str) -> float:
+    """Of a time in ISO 8601, by default in UTC. Raises `ValueError`."""
+    moment = datetime.fromisoformat(text)
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
 
 
 def register_secret(value: str) -> None:

@@ -3,8 +3,8 @@
 One connection carries the blob. A reader gets its own if no other will reach its bytes soon. If
 `Parallelism` allows more, they fetch the ranges that follow, in order.
 
-A node cannot renew a client's token, and a response outlasts the token of its request. So one
-connection requests all the rest shortly before the token expires.
+A node cannot renew a client's token or signed URL, but a response outlasts them. So one connection
+requests all the rest shortly before they expire.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.ranges import ByteRange, IntervalSet
 from eagle_node.common.tasks import Subtasks, monotonic
+from eagle_node.common.text import signature_expiry
 from eagle_node.common.tracing import note, span
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.download.blob_store import BlobStore, StoreIsLate
@@ -449,7 +450,7 @@ class OriginSource:
         request = download.request
         note({"eagle.source": "registry"})
         source = self._upstreams.source(request.blob, request.credentials)
-        expires_at = token_expiry(request.credentials)
+        expires_at = min(token_expiry(request.credentials), signature_expiry(request.blob.url_path))
         fetch = self._fetch_from(request.blob.registry, download, source, expires_at)
         is_new = download.file is None or not download.file.pieces.here()
         if (

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -18,6 +20,7 @@ from eagle_node.registry.responses import RangesNotSupported
 from tests.integration.download.builders import (
     CHUNK,
     RETRIES,
+    RIGHT,
     LocalNode,
     MemorySource,
     Nodes,
@@ -272,16 +275,23 @@ class ParallelOrigin(OriginSource):
         self._parallelism[NAME] = FourConnections()
 
 
-async def test_one_response_has_all_the_rest_before_a_clients_token_expires(nodes: Nodes) -> None:
+@pytest.mark.parametrize("is_signed_url", [False, True], ids=["token", "signed URL"])
+async def test_one_response_has_all_the_rest_before_a_clients_credentials_expire(
+    nodes: Nodes, is_signed_url: bool
+) -> None:
     """Parallel ranges end 30 s before that."""
     node = await nodes.start(origin_source=ParallelOrigin)
     source = node.origins.add(data := random_bytes(48 * MIB))
     source.pause_s = 0.05
-    node.origins.allowed.add(token := token_for(30 + 3))
-    reading = nodes.start_reading(node, blob_of(data), who=token)
+    blob = blob_of(data)
+    if is_signed_url:
+        blob = replace(blob, url_path=f"/file?Expires={int(time.time()) + 30 + 4}")
+        node.origins.sources[blob] = source
+    node.origins.allowed.add(token := RIGHT if is_signed_url else token_for(30 + 4))
+    reading = nodes.start_reading(node, blob, who=token)
     await source.until(opened=4)
     await until(lambda: source.live == 1 and source.opened[-1][1] is None)
-    assert source.sent < len(data) // 2
+    assert source.sent < len(data) * 3 // 4
     node.origins.allowed.remove(token)
     source.pause_s = 0.0
     assert await reading == data

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import suppress
 
@@ -17,6 +18,7 @@ from eagle_node.common.text import (
     parse_size,
     printable,
     register_secret,
+    signature_expiry,
     without_secrets,
 )
 from eagle_node.security.cluster_key import new_key
@@ -168,3 +170,19 @@ def test_a_size_is_shown_in_the_unit_in_which_it_was_written(unit: str) -> None:
     """100GB are also a whole number of KiB."""
     texts = [f"{number}{unit}" for number in range(1, 1000)]
     assert [format_exact_size(parse_size(text)) for text in texts] == texts
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("X-Amz-Date=20270115T080000Z&X-Amz-Expires=60&X-Amz-Signature=a", 1_800_000_060),
+        ("x-goog-date=20270115T080000Z&x-goog-expires=900", 1_800_000_900),
+        ("Expires=1800000000&Signature=a&Key-Pair-Id=b", 1_800_000_000),
+        ("sv=2024-11-04&se=2027-01-15T08%3A00%3A00Z&sig=a", 1_800_000_000),
+        ("se=2027-01-15&sig=a", 1_800_000_000 - 8 * 3600),
+        *((each, math.inf) for each in ("", "token=a", "Expires=nan", "X-Amz-Expires=60", "se=1")),
+        (f"Expires={'9' * 400}", math.inf),
+    ],
+)
+def test_a_signed_url_says_when_it_expires(query: str, expected: float) -> None:
+    assert signature_expiry(f"/bucket/file?{query}") == expected
