@@ -25,7 +25,7 @@ from eagle_node.cli.download_image import (
     writing,
 )
 from eagle_node.cli.download_model import format_paths, hub_token, resolve_model
-from eagle_node.cli.node_api import api_client, is_api_of_proxy, proxy_url, with_registry
+from eagle_node.cli.node_api import api_client, complete_name, is_api_of_proxy, proxy_url
 from eagle_node.cli.output import Exit, print_notice
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, Unavailable, UsageError
@@ -59,7 +59,8 @@ def get(arguments: argparse.Namespace) -> Exit:
     elif arguments.what.startswith(("http://", "https://")):
         wanted, out = _file(arguments)
     else:
-        arguments.what = asyncio.run(with_registry(arguments, arguments.what))
+        completing = complete_name(arguments, arguments.what, asks_node=is_api_of_proxy(arguments))
+        arguments.what = asyncio.run(completing)
         wanted, out = _image_or_blob(arguments)
     authorization = authorization_for(arguments.what, arguments.header or [])
     proxy = proxy_url(arguments)

@@ -15,7 +15,7 @@ from msgspec import to_builtins
 
 from eagle_node.api.client import ApiClient, ApiRefused, labels, with_id
 from eagle_node.api.schema import ImageStatus, ImportStatus, PreheatJob, PreheatTarget
-from eagle_node.cli.node_api import api_client, with_registry
+from eagle_node.cli.node_api import api_client, complete_name
 from eagle_node.cli.output import Exit, new_console, new_table, print_json
 from eagle_node.cli.run import until_signal
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
@@ -167,7 +167,7 @@ async def _start(arguments: argparse.Namespace) -> Exit:
     async with api_client(arguments) as api:
         names = labels((await api.members()).members)
         nodes = with_id(arguments.nodes, names)
-        image = await with_registry(arguments, arguments.image)
+        image = await complete_name(arguments, arguments.image)
         request = api.preheat(
             image,
             nodes=nodes,

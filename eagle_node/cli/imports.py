@@ -33,7 +33,7 @@ from eagle_node.cli.download_model import format_paths, resolve_model
 from eagle_node.cli.get import authorization_for
 from eagle_node.cli.images import accepted
 from eagle_node.cli.import_formats import ImageArchive, missing_files, model_contents, model_folder
-from eagle_node.cli.node_api import api_client, proxy_url, with_registry
+from eagle_node.cli.node_api import api_client, complete_name, proxy_url
 from eagle_node.cli.output import print_json, print_notice
 from eagle_node.common.errors import BadDigest, EagleError, NoSpace, UsageError
 from eagle_node.common.files import exists, is_directory
@@ -200,8 +200,8 @@ async def _upload(
 
 async def _complete_names(arguments: argparse.Namespace) -> None:
     """Not for an archive: its short names are Docker Hub's, as for the tool that wrote it."""
-    arguments.source = await with_registry(arguments, arguments.source)
-    arguments.names = [await with_registry(arguments, name) for name in arguments.names]
+    arguments.source = await complete_name(arguments, arguments.source)
+    arguments.names = [await complete_name(arguments, name) for name in arguments.names]
 
 
 async def _import_name(

@@ -120,19 +120,22 @@ def own_config(arguments: argparse.Namespace) -> Config:
     return load({}, file=service_file(arguments.config, os.environ), environment=os.environ)
 
 
-async def with_registry(arguments: argparse.Namespace, name: str) -> str:
+async def complete_name(arguments: argparse.Namespace, name: str, *, asks_node: bool = True) -> str:
     """A short name of an image in full, by the node's ``default-registry``; any other as it is.
 
     Commands send no short name with a login: the node might complete it with another registry.
+    Without an answer of the node, this host's configuration decides. A listener of another user is
+    not asked, because it could choose who gets the login.
     """
     from eagle_node.registry.images import has_registry, parse_image
 
     if has_registry(name):  # also hf://… and a URL
         return name
     default = config_or_defaults(arguments).default_registry
-    with suppress(Unavailable):  # `get` needs only the proxy
-        async with api_client(arguments) as api:
-            default = (await api.status()).node.default_registry or default
+    async with api_client(arguments) as api:
+        if asks_node and not api.read_only:
+            with suppress(Unavailable):  # `get` needs only the proxy
+                default = (await api.status()).node.default_registry or default
     with suppress(EagleError):  # the command reports a malformed name
         return str(parse_image(name, default_registry=default))
     return name

@@ -525,10 +525,9 @@ def _with_roles(config: Config) -> Config:
     """Fill in roles and join targets. Raises `UsageError` for conflicting options.
 
     Roles are elected with ``--join``, ``--vip`` or ``--lease-store``, and with ``--role auto``
-    unless both seeders and trackers are static. ``--exclude-role`` without ``--role`` means
-    ``--role auto``. A node without these options sends no multicast.
+    unless both seeders and trackers are static. A node without these options sends no multicast.
     """
-    choice = config.role or values.RoleOption(auto=bool(config.exclude_role))
+    choice = config.role or values.RoleOption()
     static = (config.seeder, config.tracker)
     if config.join or config.vip or config.lease_store or (choice.auto and not all(static)):
         return _in_cluster(config, choice)

@@ -208,9 +208,10 @@ async def test_commands_send_no_secret_to_a_users_listener(tmp_path: Path) -> No
         at = here.net["a"]
         async with squatter(tmp_path / "log", at, here.registry.address, 14302, 14303) as user:
             get = ("get", "hf://org/model", "-H", "Authorization: Bearer hub-secret")
-            for words in (get, ("images", "--pin", "secret")):
+            for words in (get, ("get", "team/app"), ("images", "--pin", "secret")):
                 with pytest.raises(CommandFailed, match="belongs to user nobody"):
                     await command(at, *words, config=config)
+            assert "/v1/" not in user.log(), "it must not name the registry of a short name"
             with pytest.raises(CommandFailed, match="is not a node's API"):
                 await command(at, "status", config=config)
             assert "GET /v1/status" in user.log()
