@@ -45,7 +45,7 @@ _TOKEN68 = re.compile(r"[ \t]+[A-Za-z0-9._~+/-]+=*(?=[ \t]*(?:,|\Z))")
 _UNPRINTABLE = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _MAX_CHALLENGES = 16
 """Challenges that are parsed per response. Registries send one or two."""
-_DEFAULT_LIFETIME_S = 60.0
+DEFAULT_LIFETIME_S = 60.0
 """Lifetime of a token without ``expires_in`` (the specification's default)."""
 _MAX_LIFETIME_S = 10 * 86400.0
 """A longer lifetime is treated as invalid. Real tokens last for minutes or hours."""
@@ -113,8 +113,11 @@ def parse_challenge(header: str, sender: NamedBy = NamedBy.ANOTHER_HOST) -> Chal
     return BasicChallenge() if "basic" in dict(found) else None
 
 
-def parse_token(body: bytes, source: str) -> tuple[str, float]:
-    """The token and its lifetime in seconds. Raises `Unavailable`, which names ``source``."""
+def parse_token(body: bytes, source: str) -> tuple[str, float | None]:
+    """The token, and its lifetime in seconds if that is stated.
+
+    Raises `Unavailable`, which names ``source``.
+    """
     try:
         tree = json.loads(body)
         token = tree.get("token") or tree.get("access_token")
@@ -127,7 +130,7 @@ def parse_token(body: bytes, source: str) -> tuple[str, float]:
         raise Unavailable(
             f"{source} sent a token of {len(token)} characters, too long for a header"
         )
-    return token, lifetime_s if 0 < lifetime_s < _MAX_LIFETIME_S else _DEFAULT_LIFETIME_S
+    return token, lifetime_s if 0 < lifetime_s < _MAX_LIFETIME_S else None
 
 
 class Authenticator:
@@ -284,7 +287,8 @@ class Authenticator:
         source = f"token service of registry {endpoint.name}"
         async with self._transport.send(_token_request(challenge, endpoint, login)) as reply:
             if 200 <= reply.status < 300:
-                return parse_token(await reply.read(_MAX_TOKEN_RESPONSE), source)
+                token, lifetime_s = parse_token(await reply.read(_MAX_TOKEN_RESPONSE), source)
+                return token, lifetime_s or DEFAULT_LIFETIME_S
             body = await reply.read(MAX_ERROR_BODY)
         subject = f"scope {challenge.scope or '(none)'}"
         error = error_for_status(reply.status, reply.headers, body, source=source, subject=subject)

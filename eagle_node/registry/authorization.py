@@ -23,6 +23,7 @@ from eagle_node.common.tasks import Clock, SingleFlight, monotonic
 from eagle_node.common.tracing import span
 from eagle_node.common.values import BoundedDict, Digest
 from eagle_node.config.config import Config
+from eagle_node.registry.authenticator import DEFAULT_LIFETIME_S
 from eagle_node.registry.authorization_store import (
     MAX_PERMISSIONS,
     AuthorizationStore,
@@ -180,6 +181,7 @@ class _Token(Struct, frozen=True):
 
     login: Credentials
     expires_at: float
+    """Infinite if the token service has not said it."""
 
 
 class RepositoryDenials:
@@ -301,18 +303,18 @@ class AuthorizationCache:
         token: ClientCredentials,
         login: Credentials,
         repositories: Iterable[str],
-        lifetime_s: float,
+        lifetime_s: float | None,
     ) -> None:
         """From now on, the permissions and revocations of ``token`` are those of ``login`` too.
 
         Until it expires, it has the login's stale permissions in ``repositories``: a token service
-        may answer while its registry is down.
+        may answer while its registry is down. ``lifetime_s`` is None if the service states none.
         """
         key = self.salted(registry, credentials=token).digest()
-        self._tokens[key] = _Token(login, self._clock() + lifetime_s)
+        self._tokens[key] = _Token(login, self._clock() + (lifetime_s or math.inf))
         for name in repositories:
             scope = self._token_scope(Repository(registry, name), token)
-            self._token_scopes.set(scope, None, ttl_s=lifetime_s)
+            self._token_scopes.set(scope, None, ttl_s=lifetime_s or DEFAULT_LIFETIME_S)
 
     def _token_scope(self, repository: Repository, token: Credentials) -> bytes:
         return self.salted(*repository.permission_key, credentials=token).digest()
@@ -327,10 +329,10 @@ class AuthorizationCache:
             return None
         return self._tokens.get(self.salted(blob.registry, credentials=credentials).digest())
 
-    def _is_for_expiry(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> bool:
-        """Whether a token may be denied only for its age. That says nothing about its login."""
-        if 'error="invalid_token"' in (denial.challenge or ""):  # RFC 6750 section 3.1
-            return True
+    def _has_token_expired(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> bool:
+        """Whether that is the cause of ``denial``, which then says nothing about the login."""
+        if "error=" in (challenge := denial.challenge or ""):
+            return 'error="invalid_token"' in challenge  # RFC 6750 section 3.1
         token = self._token(blob, credentials)
         return denial.status == 401 and token is not None and self._clock() >= token.expires_at
 
@@ -462,7 +464,7 @@ class AuthorizationCache:
         """Revoke the permissions that ``denial`` contradicts. The denial itself is not cached."""
         if denial.status not in DENIAL_STATUSES:
             return
-        is_expired = self._is_for_expiry(blob, credentials, denial)
+        is_expired = self._has_token_expired(blob, credentials, denial)
         if not is_expired and (login := self.login_of(blob, credentials)) is not None:
             self.revoke(blob, login, denial)
         if is_expired:

@@ -434,14 +434,21 @@ async def test_a_refusal_ends_the_stale_permissions_that_a_token_has_from_its_lo
     assert await env.check(TOKEN) == "down"
 
 
-@pytest.mark.parametrize(("age_s", "expected"), [(59, "down"), (60, "fresh")])
-async def test_the_refusal_of_an_expired_token_leaves_its_login_its_permissions(
-    env: Setup, age_s: float, expected: str
+@pytest.mark.parametrize(
+    ("lifetime_s", "challenge", "expected"),
+    [
+        (60, 'Bearer realm="r"', "fresh"),
+        (61, 'Bearer realm="r"', "down"),
+        (None, 'Bearer realm="r"', "down"),
+        (60, 'Bearer realm="r",error="insufficient_scope"', "down"),
+    ],
+)
+async def test_a_refused_token_leaves_its_login_the_permissions_only_if_it_has_expired(
+    env: Setup, lifetime_s: float | None, challenge: str, expected: str
 ) -> None:
-    """This registry does not say that the token has expired."""
     await env.check(PASSWORD)
-    env.cache.token_issued(BLOB.registry, TOKEN, PASSWORD, [BLOB.repository.name], 60)
-    env.fail(Denied("no", status=401, code="", challenge='Bearer realm="r"'), after_s=age_s)
+    env.cache.token_issued(BLOB.registry, TOKEN, PASSWORD, [BLOB.repository.name], lifetime_s)
+    env.fail(Denied("no", status=401, code="", challenge=challenge), after_s=60)
     assert await env.check(TOKEN, SIBLING) == 401
     env.fail(DOWN)
     assert await env.check(PASSWORD) == expected
