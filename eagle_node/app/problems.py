@@ -124,7 +124,7 @@ class Problems(Struct, frozen=True, kw_only=True):
             meanwhile = "pulls pass through meanwhile, and this node shares no new layers"
             yield warning("disk", problem, f"{remedy}; {meanwhile}")
         if self.cache.space.needs_restart:
-            text = f"files in {self.data_dir} were deleted, hidden or unreadable while the node ran"
+            text = f"files in {self.data_dir} were deleted, moved or hidden while the node runs"
             yield warning("disk", text, "restart the node: until then, its state may not be saved")
 
     def _check_registries(self) -> Iterator[Finding]:

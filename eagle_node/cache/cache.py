@@ -194,7 +194,7 @@ class BlobCache:
     def is_whole(self, digest: Digest) -> bool:
         """Whether the blob is here, without known damage."""
         if digest in self._blobs:
-            return digest not in self._inventory.damaged
+            return not (digest in self._inventory.damaged or digest in self._inventory.unreadable)
         return digest in self._external
 
     def has_any(self, digest: Digest) -> bool:
@@ -427,8 +427,13 @@ class BlobCache:
                 load, self._disk, self.directory(digest), digest, stored.size
             )
         except OSError as error:
-            self._forget_unreadable(stored, error)
+            is_replica = digest in self._blobs and digest in self._inventory.replicas
+            if is_replica and not files.is_loss(error):
+                self._note_unreadable(stored, error)
+            else:
+                self._forget_unreadable(stored, error)
             return None
+        self._inventory.unreadable.discard(digest)
         if digest not in self._blobs and self._inventory.remove_suspended(digest) is None:
             return None  # it was evicted meanwhile
         if not loaded.is_vouched:
@@ -661,11 +666,16 @@ class BlobCache:
             self._inventory.set_damage(file.digest, file.missing(file.range))
         self._report_damage(file.digest, pieces, f"{what} on disk, and fetched again when needed")
 
+    def _note_unreadable(self, stored: StoredBlob, error: OSError) -> None:
+        """A replica may be the only copy. It stays, but does not count until it opens again."""
+        if stored.digest not in self._inventory.unreadable:
+            self._inventory.unreadable.add(stored.digest)
+            text = f"it cannot be read ({error.strerror}); it stays, because an import needs it"
+            self._report_damage(stored.digest, _lost_pieces(stored.stored_bytes, stored.size), text)
+
     def _forget_unreadable(self, stored: StoredBlob, error: OSError) -> None:
         digest = stored.digest
-        if self.space.is_pinned(digest) and not files.is_loss(error):
-            self.space.forget_until_restart(digest)  # it may be the only copy
-        elif digest in self._blobs:
+        if digest in self._blobs:
             self.space.remove(digest)
         elif digest in self._inventory.suspended:
             self.space.delete_suspended(digest)

@@ -241,7 +241,7 @@ def load(
             data = _open_existing(directory / DATA)
             header, hashes = _read_hashes(directory, size)
     except OSError as error:
-        if error.errno in PROCESS_LIMITS or isinstance(error, PermissionError):
+        if error.errno in PROCESS_LIMITS:
             raise DiskFailure(f"cannot open {directory}: {error.strerror}") from error
         raise
     files = BlobFiles(disk, data)
@@ -264,7 +264,7 @@ def load(
 
 
 def is_loss(error: OSError) -> bool:
-    """Whether an error of `load` is final. Others, such as EIO and ESTALE, may pass."""
+    """Whether an error of `load` is final. Others, such as EIO and EACCES, may pass."""
     return error.errno in (0, errno.ENOENT, errno.ENOTDIR, errno.EISDIR)
 
 
@@ -294,7 +294,9 @@ class FileHasher:
         """Hash the next bytes; returns their number, 0 at the end. Raises `OSError`."""
         data = self._buffer[: self._size - self._offset]
         if self._files.read(data, self._offset) < len(data):
-            raise OSError(0, "the file is cut, or cannot be read")
+            if self._files.length() < self._size:
+                raise OSError(0, "the file is cut")
+            raise OSError(errno.EIO, "the file cannot be read")
         self._sha256.update(data)
         self._hashes.append(hash_pieces(data, piece_size_of(self._size)))
         self._offset += len(data)

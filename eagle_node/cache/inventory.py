@@ -43,6 +43,8 @@ class Inventory:
         self.manifest_bytes = 0
         """They count against the limit."""
         self._protected: frozenset[Digest] = frozenset()
+        self.unreadable: set[Digest] = set()
+        """The verified blobs that stay although their last opening has failed."""
         self._replicas: frozenset[Digest] = frozenset()
         self.preheating: frozenset[Digest] = frozenset()
         """The blobs of the running preheat task, cached or not."""
@@ -139,6 +141,7 @@ class Inventory:
         size = self._verified.pop(digest)
         self._verified_bytes -= size
         self._damaged.pop(digest, None)
+        self.unreadable.discard(digest)
         self._vouched.discard(digest)
         self.version += 1
         return size

@@ -137,7 +137,7 @@ class Space:
 
     @property
     def needs_restart(self) -> bool:
-        """Whether files were deleted, moved, hidden or unreadable. Only a start reads them anew."""
+        """Whether the directory was deleted, moved or hidden. Only a start reads it anew."""
         return self._is_index_missing or self._may_have_unknown_blobs
 
     def fits(self, size: int) -> bool:
@@ -477,11 +477,6 @@ class Space:
         if file is not None:
             self._open.retire(file)
         self._delete(digest, size if file is None else 0)
-
-    def forget_until_restart(self, digest: Digest) -> None:
-        """Forget a verified blob. Its files stay for the next start, or until it is fetched."""
-        self._forget(digest)
-        self._may_have_unknown_blobs = True
 
     def _forget(self, digest: Digest) -> int:
         """Forget a verified blob, and return its size. Its files are not touched."""

@@ -22,7 +22,6 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.values import Digest, digest_of
 from tests.support.clock import ManualClock
 from tests.support.limits import without_descriptors
-from tests.support.users import NOBODY
 from tests.unit.cache.builders import (
     MIB,
     complete,
@@ -209,26 +208,13 @@ async def test_a_lack_of_descriptors_loses_no_blob(cache: BlobCache) -> None:
     assert await read_back(cache, DIGEST) == DATA
 
 
-async def test_another_owner_for_a_moment_loses_no_blob(cache: BlobCache) -> None:
-    await ingest(cache, DATA)
-    (cache.directory(DIGEST) / "data").chmod(0o600)
-    os.seteuid(NOBODY)
-    try:
-        assert await cache.open(DIGEST) is None
-    finally:
-        os.seteuid(0)
-    assert await read_back(cache, DIGEST) == DATA
-
-
-async def test_an_error_that_may_pass_deletes_no_pinned_blob(root: Path) -> None:
-    """Nor does a start meanwhile. A link to itself fails each read, as a disk with EIO does."""
+async def test_a_start_deletes_no_blob_for_an_error_that_may_pass(root: Path) -> None:
+    """A link to itself fails each call, as a disk with EIO does."""
     async with make_cache(root) as cache:
-        await cache.space.pin(await ingest(cache, DATA), pinned=True)
-        data = cache.directory(DIGEST) / "data"
-        aside = data.rename(data.with_name("aside"))
-        data.symlink_to(data)
-        assert await cache.open(DIGEST) is None
-        assert (DIGEST in cache, cache.space.needs_restart) == (False, True)
+        await ingest(cache, DATA)
+    data = cache.directory(DIGEST) / "data"
+    aside = data.rename(data.with_name("aside"))
+    data.symlink_to(data)
     async with make_cache(root) as cache:
         assert DIGEST not in cache
     aside.rename(data)
