@@ -26,7 +26,7 @@ from eagle_node.app.api import add_forwarded_api, serve_peer_port, start_api, st
 from eagle_node.app.clones import CloneWatch
 from eagle_node.app.control import NodeControl
 from eagle_node.app.health import NetworkMonitor, watch_fitness
-from eagle_node.app.identity import ON_PEER_PORT, DataDirLock, follow_address
+from eagle_node.app.identity import ON_PEER_PORT, follow_address, hold_data_dir
 from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
 from eagle_node.app.parts import Parts, retry_write
@@ -111,7 +111,7 @@ async def run_node(
     changes of its configuration; ``ready`` is called again. If it cannot start with such a change,
     it goes on without it.
     """
-    with DataDirLock(config.data_dir) as lock:
+    with hold_data_dir(config.data_dir) as lock_again:
         _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)  # one per peer and open blob
         resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
         shrink_tls_buffers()
@@ -157,7 +157,7 @@ async def run_node(
                     loaded = reloader.loaded
                     former = reloader.applied()
                     config = reloader.next_config()
-                    lock.renew()
+                    lock_again()
                 listeners = _kept_listeners(parts, config)
 
 

@@ -139,18 +139,20 @@ def _marked(identifier: NodeId, host: str) -> NodeId:
     return NodeId(digits + hashlib.sha256(f"{digits} {host}".encode()).hexdigest()[:8])
 
 
-class DataDirLock(ExitStack):
-    """Holds `lock_data_dir` during a block. Commands find the node by the lock's file."""
+@contextmanager
+def hold_data_dir(directory: Path) -> Iterator[Callable[[], None]]:
+    """As `lock_data_dir`. It yields a function that locks again if the lock's file was deleted.
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__()
-        self._directory = directory
-        self.enter_context(lock_data_dir(directory))
+    Commands find the node by that file.
+    """
+    with ExitStack() as locks:
 
-    def renew(self) -> None:
-        """Make the lock's file again if it was deleted. Raises `StartError`."""
-        if not os.path.lexists(self._directory / "lock"):
-            self.enter_context(lock_data_dir(self._directory))
+        def lock_again() -> None:
+            if not os.path.lexists(directory / "lock"):
+                locks.enter_context(lock_data_dir(directory))
+
+        locks.enter_context(lock_data_dir(directory))
+        yield lock_again
 
 
 @contextmanager

@@ -49,7 +49,9 @@ _MAX_SILENT_WAIT_S = 300.0
 
 
 def check_usable(config: Config) -> None:
-    """Raise `UsageError` for registries, kept names and a blob store that a start would refuse."""
+    """Raise `UsageError` for options that can be loaded, but that a start would refuse."""
+    if config.exclude_role and not config.in_cluster:  # a ``join`` may still come
+        raise UsageError("--exclude-role excludes elected roles: it needs --role auto or --join")
     Endpoints(config)
     for entry in config.keep:
         checked_name(entry, config)
@@ -72,18 +74,23 @@ class ConfigLoader:
     """Reads the configuration of a running node, with its copy of the cluster's settings.
 
     A copy that is lost or unreadable counts as the last one that was read. Else the node would
-    drop the cluster's limits and rules until another member has restored it.
+    drop the cluster's limits and rules until another member has restored it. A node with a new id
+    is a new member, and begins without one.
     """
 
     def __init__(self, data_dir: Path, load: Callable[[SharedSettings], Config]) -> None:
         self._data_dir = data_dir
         self._load = load
+        self._node_id = stored_node_id(data_dir)
         self._shared = read_settings(data_dir)
 
     def load(self) -> Config:
         """It blocks, and raises `UsageError`."""
-        if (copy := read_settings(self._data_dir)).version:
+        node_id = stored_node_id(self._data_dir) or self._node_id
+        copy = read_settings(self._data_dir)
+        if copy.version or self._node_id not in (None, node_id):
             self._shared = copy
+        self._node_id = node_id
         return self._load(self._shared)
 
 
@@ -247,8 +254,8 @@ class Reloader:
             yield warning("configuration", text, "systemctl restart eagle-node")
 
     async def _may_rebuild(self) -> bool:
-        """Whether the node is idle, and could start again. If not, it would end."""
-        if not self._parts.is_idle():
+        """Whether the node is idle, and has the files for a start. A failed start ends it."""
+        if not (self._obstacle or self._parts.is_idle()):
             return False
         try:
             await start_thread(_check_files, self._parts.config)

@@ -141,15 +141,17 @@ class SettingsSync:
             self._has_changed = False
             await self._on_change()
 
-    async def _wait_for_own_id(self) -> None:
+    async def _wait_for_own_id(self) -> bool:
         """After a ``join`` the copy belongs to another cluster, and waits for the next process.
 
-        The id returns if a mount or another owner has only hidden it.
+        The id returns if a mount or another owner has only hidden it. True: it has waited.
         """
         while await asyncio.to_thread(stored_node_id, self._data_dir) != self._node_id:
             self._lacks_id = True
             await ticks.sleep(_TICK_S)
+        has_waited = self._lacks_id
         self._lacks_id = False
+        return has_waited
 
     async def _adopt_latest(self) -> None:
         """It also replaces a copy of the same version, which is damaged or has come second."""
@@ -157,7 +159,8 @@ class SettingsSync:
         if not latest.version or self.own.is_ahead_of(latest) or latest == self.own:
             self._write_error = ""
             return
-        await self._wait_for_own_id()
+        if await self._wait_for_own_id():
+            return  # a command may have written a later copy meanwhile
         try:
             await asyncio.to_thread(write_settings, self._data_dir, latest)
         except OSError as error:

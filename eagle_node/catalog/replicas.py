@@ -281,7 +281,7 @@ class Replicas:
         if content not in self._wanted:
             return ReplicaState("failed", "it was removed or replaced meanwhile")
         is_held = content in self._catalog.held and content not in self._unverified
-        is_saved = content not in self._copies  # a copy ends when it would outlast a power loss
+        is_saved = content not in self._copies  # the task ends once `held` is on the disk
         if is_held and is_saved and self._is_whole(content):
             return _HELD
         if (failure := self._failures.get(content)) and monotonic() < failure.retry_at:

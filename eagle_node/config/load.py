@@ -533,8 +533,6 @@ def _with_roles(config: Config) -> Config:
         return _in_cluster(config, choice)
     roles = choice.roles or (_BASE_ROLES if any(static) else frozenset(Role))
     written = ",".join(sorted(roles))
-    if config.exclude_role:
-        raise UsageError("--exclude-role excludes elected roles: it needs --role auto or --join")
     if choice.auto and choice.roles:
         raise UsageError(
             f"--role auto,{written} elects roles, but --seeder and --tracker make them static; "

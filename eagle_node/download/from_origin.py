@@ -95,8 +95,8 @@ class OriginFetch:
         self._next_tick = 0.0
 
     @property
-    def may_defer(self) -> bool:
-        """Whether bytes may be left for later requests."""
+    def may_request_later(self) -> bool:
+        """Whether the credentials last long enough to leave bytes for later requests."""
         return time.time() < self._expires_at - _TOKEN_MARGIN_S
 
     async def run(self, age_s: float = 0.0) -> None:
@@ -111,7 +111,7 @@ class OriginFetch:
             file = await download.wait_opened()
             is_large = file.size >= MIN_SIZE
             async for _ in download.changed.changes(_PARALLEL_TICK_S if is_large else None):
-                if is_large and self._whole is None and self.may_defer:
+                if is_large and self._whole is None and self.may_request_later:
                     self._add_connections(tasks, file)
                 self._connect_readers(tasks, file, age_s)
                 if not self._connections and not file.window.wanted():
@@ -171,7 +171,12 @@ class OriginFetch:
         )
         stop = (run or rest).stop
         is_alone = self._parallelism.limit == 1 and not self._parallelism.is_trial_pending
-        if file.size < MIN_SIZE or is_alone or self._whole is not None or not self.may_defer:
+        if (
+            file.size < MIN_SIZE
+            or is_alone
+            or self._whole is not None
+            or not self.may_request_later
+        ):
             return self._stream(RequestedRange(offset, stop))
         size = self._parallelism.range_size(file.size - offset)
         return self._short_stream(file.layout.aligned(ByteRange(offset, min(stop, offset + size))))
@@ -484,7 +489,9 @@ class OriginSource:
             return
         with self._scheduler.waiting(download):
             pause_s = _FIRST_SEGMENT_S if download.request.blob.url_path else _KEEPALIVE_S
-            while fetch.may_defer and not await self._scheduler.wait_turn(download, file, pause_s):
+            while fetch.may_request_later and not await self._scheduler.wait_turn(
+                download, file, pause_s
+            ):
                 pause_s = _KEEPALIVE_S
                 try:
                     await fetch.fetch_one_segment(file)

@@ -616,8 +616,9 @@ async def test_hosts_that_leave_or_are_removed_are_no_problem_afterwards(hosts: 
 
 async def test_a_host_excludes_a_role_before_it_joins_and_after_it_has_left(hosts: Hosts) -> None:
     await hosts.cluster("a")
-    await hosts.run("b", "config", "set", "exclude-role", "seeder")
+    write(hosts.config("b").parent / "conf.d" / SET_FILE, 'exclude-role = "seeder"\n')
     for _ in range(2):
+        assert "it needs --role auto or --join" in await hosts.refused("b", "config", "check")
         await hosts.run("b", "join", *await hosts.invitation("a"))
         assert "has left its cluster" in await hosts.run("b", "leave")
 
@@ -875,11 +876,14 @@ async def test_a_change_waits_while_the_node_could_not_read_its_key(hosts: Hosts
 async def test_commands_find_a_node_again_that_was_built_after_its_files_were_moved(
     hosts: Hosts,
 ) -> None:
+    """The node is a new member then, so the settings of its former cluster end."""
     (node,) = await hosts.cluster("a")
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "1GB")
+    await node.until_status(lambda status: status["cache"]["limit_bytes"] == 10**9)
     (node.directory / "data").rename(node.directory / "elsewhere")
     write(hosts.config("a").parent / "conf.d" / SET_FILE, 'tag-ttl = "7s"\n')
     node.process.signal(signal.SIGHUP)
-    await node.until_logged("advertising", count=2)
+    await node.until_logged("applied cache-size", count=2)
     assert "has left its cluster" in await hosts.run("a", "leave")
     assert await node.process.wait(timeout=10) == 0
 

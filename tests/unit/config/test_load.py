@@ -222,7 +222,6 @@ def test_join_targets_default_to_mdns_and_include_the_virtual_ip(flags: str, tar
         ("tracker=http://10.0.0.1:6969", "needs a seeder: name one"),
         ("role=seeder", "needs a tracker: name one"),
         ("role=seeder exclude-role=seeder join=a", "which --exclude-role excludes"),
-        ("exclude-role=seeder", "it needs --role auto or --join"),
         (f"{STATIC} role=auto,seeder", "--seeder and --tracker make them static"),
         ("registry=a.io=https://b registry=A.io=https://c", "registry a.io is configured twice"),
         ("containerd-dedupe=true", "add --containerd-store auto"),
