@@ -296,7 +296,7 @@ class FileHasher:
         if self._files.read(data, self._offset) < len(data):
             if self._files.length() < self._size:
                 raise OSError(0, "the file is cut")
-            raise OSError(errno.EIO, "the file cannot be read")
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
         self._sha256.update(data)
         self._hashes.append(hash_pieces(data, piece_size_of(self._size)))
         self._offset += len(data)

@@ -240,7 +240,8 @@ class FileResolver:
             if file.git_blob is not None:
                 self._authorizations.put_allowed(file.blob(digest), credentials, size=state.size)
             elif await self._upstreams.of(file).resolve(file, credentials) != state:
-                raise Unavailable(f"file {file} changed while it was read; ask again")
+                remedy = "ask again, or name its digest if its servers differ in their ETags"
+                raise Unavailable(f"file {file} changed while it was read; {remedy}")
             found = FetchedFile(digest=digest, size=state.size, source="registry")
             await run_to_end(self._keep(file, state, found, spool), name="keep file")
         log.log(logging.DEBUG if file.git_blob else logging.INFO, "file %s is %s", file, digest)
