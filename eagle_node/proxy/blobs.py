@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import re
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from aiohttp import hdrs, web
@@ -41,7 +40,6 @@ from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
     Credentials,
     client_credentials,
-    token_expiry,
 )
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.names import BlobRef, oci_error
@@ -110,8 +108,6 @@ class BlobHandler(Struct, frozen=True):
             if none_match_fails(request, blob.digest):
                 await self.authorizations.check(blob, credentials)
                 return web.Response(status=304, headers=_headers(blob))
-            if hdrs.AUTHORIZATION in request.headers and origin_to_ask(self.manager, blob):
-                await self._refuse_expired_token(blob, credentials)
             self.on_request(blob, credentials, is_whole)
             wish = await self.manager.request(blob, credentials, is_whole=is_whole)
             try:
@@ -124,19 +120,6 @@ class BlobHandler(Struct, frozen=True):
                 why = "its registry redirects to storage without TLS"
                 self.pulls.not_shared(str(blob.repository), why, ALLOW_PLAIN_STORAGE)
             return progress.forwarded(await forward())
-
-    async def _refuse_expired_token(self, blob: BlobRef, credentials: Credentials) -> None:
-        """Raise the registry's 401, at which clients renew their token.
-
-        With a cached permission the response would begin, and break off at the first missing byte.
-        """
-        if token_expiry(credentials) > time.time():
-            return
-        try:
-            await self.authorizations.check(blob, credentials, no_cache=True)
-        except (Denied, Unavailable) as error:
-            if isinstance(error, Denied) and error.status == 401:
-                raise
 
     async def _send(
         self,

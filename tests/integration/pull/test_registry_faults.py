@@ -10,7 +10,6 @@ import pytest
 from aiohttp import web
 
 from eagle_node.common.values import digest_of
-from tests.integration.download.builders import token_for
 from tests.support import KIB, MIB, http, write
 from tests.support.certificates import issue
 from tests.support.images import MANIFEST_TYPE, push, random_image
@@ -126,20 +125,6 @@ async def test_an_outage_gives_unknown_credentials_only_public_content(
         for headers, url in itertools.product(({}, known, {"Authorization": "Bearer x"}), urls):
             answer = await http.get(url, headers=headers)
             assert answer.status == (200 if is_public or headers == known else 502)
-
-
-async def test_an_expired_token_gets_its_401_before_a_response_that_would_break_off(
-    tmp_path: Path,
-) -> None:
-    """The registry accepts it for a while longer, as distribution does, and the node has a part."""
-    async with scripted_site(tmp_path) as here:
-        node = await here.node("a")
-        digest = here.registry.add_random(8000 * KIB)
-        token = {"Authorization": token_for(-1).authorization}
-        part = await http.get(blob_url(node, digest), headers=token | {"Range": "bytes=0-99"})
-        assert part.status == 206
-        here.registry.always(digest, Behaviour(status=401))
-        assert (await http.get(blob_url(node, digest), headers=token)).status == 401
 
 
 async def test_a_token_that_expires_in_the_middle_of_a_blob_is_renewed(tmp_path: Path) -> None:
