@@ -140,8 +140,8 @@ _REQUEST_S = 300.0
 """Seconds that a part or a window may take."""
 _STALL_S = 15.0
 """Seconds that a small request, or one chunk of a download, may take."""
-_STAGED = re.compile(r"#[0-9]+\Z")
-"""The suffix of obstore's temporary upload files."""
+_STAGED = re.compile(r"\A[0-9a-f]{64}#[0-9]+\Z")
+"""The name of obstore's temporary file for the upload of a blob. Other files may be anybody's."""
 
 
 class ObstoreStorage:

@@ -161,6 +161,19 @@ async def test_a_corrupt_blob_in_a_read_only_store_fails_one_pull_and_is_reporte
     assert any(f"wrong bytes in {OBJECT}" in each.text for each in node.blob_store.problems())
 
 
+async def test_wrong_bytes_of_the_registry_delete_no_stored_blob(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put()
+    store.break_at = 0
+    node.origins.sources[BLOB].data = bytes(len(DATA))
+    with pytest.raises(DigestMismatch):
+        await node.read(BLOB)
+    await node.until_idle()
+    store.break_at = None
+    assert await node.read(BLOB) == DATA
+
+
 async def test_a_store_that_is_down_costs_nothing_but_a_warning(
     node: LocalNode, store: Store, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -44,13 +44,15 @@ class TestDirectory(StorageConformance):
         await until(lambda: not any(path.is_file() for path in tmp_path.rglob("*")))
 
     async def test_old_files_of_killed_uploads_are_removed(self, tmp_path: Path) -> None:
-        old, new, blob = (write(tmp_path / "sha256" / name, "part") for name in ("a#1", "a#2", "a"))
-        for path in (old, blob):
+        names = (f"{NAME}#1", f"{NAME}#2", NAME, "invoice #12")
+        old, new, blob, foreign = (write(tmp_path / name, "part") for name in names)
+        for path in (old, blob, foreign):
             os.utime(path, (1, 1))
         async with open_storage(f"file://{tmp_path}") as storage:
             await until(lambda: not old.exists(), what="the old file to go")
-            assert (await storage.stat("sha256/a")).size == 4
+            assert (await storage.stat(NAME)).size == 4
         assert new.exists()
+        assert foreign.exists()
 
     async def test_a_directory_that_cannot_be_made_stops_the_start(self, tmp_path: Path) -> None:
         (tmp_path / "file").write_bytes(b"")
