@@ -521,6 +521,9 @@ class ImportStatus(Struct, frozen=True, kw_only=True):
     omitted_platforms: Annotated[
         tuple[str, ...], about("Those that its index names, and that were not imported.")
     ] = ()
+    is_held_here: Annotated[
+        bool, about("Whether this node keeps a replica, even one that is not whole now.")
+    ] = False
 
 
 class Imports(Struct, frozen=True, kw_only=True):

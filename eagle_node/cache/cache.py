@@ -181,7 +181,7 @@ class BlobCache:
     def offered(self) -> dict[Digest, int]:
         """The sizes of the blobs that are whole here: external ones, then those of `blobs`."""
         own = self.blobs()
-        for digest in self._inventory.damaged:
+        for digest in (*self._inventory.damaged, *self._inventory.unreadable):
             own.pop(digest, None)
         external = self._external.items()
         return {digest: each.size for digest, each in external if digest not in own} | own
@@ -433,7 +433,7 @@ class BlobCache:
             else:
                 self._forget_unreadable(stored, error)
             return None
-        self._inventory.unreadable.discard(digest)
+        self._inventory.set_unreadable(digest, is_unreadable=False)
         if digest not in self._blobs and self._inventory.remove_suspended(digest) is None:
             return None  # it was evicted meanwhile
         if not loaded.is_vouched:
@@ -668,9 +668,8 @@ class BlobCache:
 
     def _note_unreadable(self, stored: StoredBlob, error: OSError) -> None:
         """A replica may be the only copy. It stays, but does not count until it opens again."""
-        if stored.digest not in self._inventory.unreadable:
-            self._inventory.unreadable.add(stored.digest)
-            text = f"it cannot be read ({error.strerror}); it stays, because an import needs it"
+        if self._inventory.set_unreadable(stored.digest, is_unreadable=True):
+            text = f"it cannot be read ({error.strerror}); it stays until another copy is at hand"
             self._report_damage(stored.digest, _lost_pieces(stored.stored_bytes, stored.size), text)
 
     def _forget_unreadable(self, stored: StoredBlob, error: OSError) -> None:

@@ -130,9 +130,14 @@ class BlobFiles(Struct, frozen=True):
 
     def read(self, buffer: memoryview, offset: int) -> int:
         """Fill ``buffer``. Returns fewer bytes if the file is cut, and 0 after an error."""
-        with suppress(OSError), self.disk.reading():
-            return os.preadv(self.data.number, [buffer], offset)
+        with suppress(OSError):
+            return self.read_or_raise(buffer, offset)
         return 0
+
+    def read_or_raise(self, buffer: memoryview, offset: int) -> int:
+        """As `read`, but an error raises `OSError`."""
+        with self.disk.reading():
+            return os.preadv(self.data.number, [buffer], offset)
 
     def length(self) -> int:
         """Bytes of the file; 0 after an error."""
@@ -293,10 +298,8 @@ class FileHasher:
     def step(self) -> int:
         """Hash the next bytes; returns their number, 0 at the end. Raises `OSError`."""
         data = self._buffer[: self._size - self._offset]
-        if self._files.read(data, self._offset) < len(data):
-            if self._files.length() < self._size:
-                raise OSError(0, "the file is cut")
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        if self._files.read_or_raise(data, self._offset) < len(data):
+            raise OSError(0, "the file is cut")
         self._sha256.update(data)
         self._hashes.append(hash_pieces(data, piece_size_of(self._size)))
         self._offset += len(data)
@@ -406,6 +409,17 @@ def recover(root: Path) -> list[StoredBlob]:
     if removed:
         log.warning("removed %d blobs of another format, or without data, from %s", removed, root)
     return [blob for _, blob in sorted(found, key=lambda each: each[0])]
+
+
+def delete_cache(root: Path) -> None:
+    """Delete the blobs and the index of a stopped node, and nothing else. Raises `OSError`."""
+    for directory, _ in _directories(root):
+        shutil.rmtree(directory)
+    for path in root.glob(f"{INDEX}*"):
+        path.unlink()
+    for path in (*root.glob("[0-9a-f][0-9a-f]"), root):
+        with suppress(OSError):  # it has other files, or is a mount point
+            path.rmdir()
 
 
 def _directories(root: Path) -> Iterator[tuple[str, Digest]]:

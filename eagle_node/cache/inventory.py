@@ -154,6 +154,14 @@ class Inventory:
             self._damaged.pop(digest, None)
         self.version += 1
 
+    def set_unreadable(self, digest: Digest, *, is_unreadable: bool) -> bool:
+        """Record the outcome of opening a verified blob. Returns whether that is a change."""
+        if is_unreadable == (digest in self.unreadable):
+            return False
+        self.unreadable ^= {digest}
+        self.version += 1
+        return True
+
     def set_proven(self, digest: Digest) -> None:
         """Record that this node has computed the digest of a blob."""
         self._vouched.discard(digest)

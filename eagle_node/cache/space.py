@@ -450,6 +450,10 @@ class Space:
                 await self._file_work.wait_until_idle(digest)
         return unused
 
+    async def drop_unreadable(self, digests: Iterable[Digest]) -> None:
+        """Make way for another copy of those of these replicas that could not be opened."""
+        await self.drop_all(self._inventory.unreadable.intersection(digests))
+
     def _evict_all(self, digests: Collection[Digest]) -> None:
         are_few = len(digests) <= _MAX_LOGGED
         if not are_few:

@@ -130,7 +130,7 @@ class Replicas:
         self._failures: dict[Digest, _Failure] = {}
         self._staged: list[Iterable[Digest]] = []
         self._shortages: dict[Digest, str] = {}
-        catalog.on_change.append(self._follow_catalog)
+        catalog.on_change.append(self._adopt_after_change)
         self._cache.on_damage.append(lambda *_: self.wake())
         self._follow_catalog()
 
@@ -214,6 +214,8 @@ class Replicas:
             text = f"{imported.name} has {count} of {imported.replicas} replicas"
             self._shortages[content] = f"{text}: {progress.failures[0]}"
         others = [each for each in progress.held if each.id != self._members.own_id]
+        if others:
+            await self._cache.space.drop_unreadable(imported.content.blobs)
         if len(others) >= imported.replicas and self._wanted.get(content) == imported:
             log.info("import %s: other nodes hold its replicas now", imported.name)
             await self._release(content)
@@ -302,6 +304,8 @@ class Replicas:
             async with self._one_copy:
                 with self.staging(blobs):
                     await self._verify_if_due(imported)
+                    if imported.id in self.finder.sources.keys() - self._catalog.held:
+                        await self._cache.space.drop_unreadable(blobs)
                     self._cache.space.check_room(blobs)
                     for blob in self.finder.index.blobs_of(imported):
                         await self._manager.fetch(blob, ANONYMOUS)
@@ -321,8 +325,12 @@ class Replicas:
             log.info("import %s: this node is a replica", imported.name)
 
     async def _verify_if_due(self, imported: Imported) -> None:
-        """Damaged pieces count as missing afterwards, so the copy fetches them."""
-        if imported.id in self._unverified:
+        """Damaged pieces count as missing afterwards, so the copy fetches them.
+
+        A new holder reads what it has cached before: another node may give its copy up for it.
+        """
+        is_new = imported.id not in self._catalog.held and imported.id not in self._failures
+        if is_new or imported.id in self._unverified:
             for digest in filter(self._cache.has_own_copy, imported.content.blobs):
                 await self._cache.verify(digest)
             self._unverified.discard(imported.id)
@@ -330,6 +338,18 @@ class Replicas:
     def _copy_ended(self, content: Digest) -> None:
         del self._copies[content]
         self.finder.sources.pop(content, None)
+
+    def _adopt_after_change(self) -> None:
+        """Become a holder of the new contents that are whole here, and would be placed here.
+
+        A node that has lost its catalog may have the only replica. No holder would ask for it.
+        """
+        known = self._wanted.keys() | self._catalog.held
+        self._follow_catalog()
+        for content in filter(self._is_whole, self._wanted.keys() - known):
+            nodes = placement(content, self.finder.able_nodes())[: self._wanted[content].replicas]
+            if any(each.id == self._members.own_id for each in nodes):
+                self._hold(content)
 
     def _follow_catalog(self) -> None:
         by_replicas = sorted(self._catalog.imported.values(), key=lambda each: each.replicas)

@@ -67,7 +67,8 @@ class ImportService(Struct, frozen=True, kw_only=True):
         imports = self.catalog.imported.values()
         found = [each for each in imports if text.lower() in each.name.lower()]
         holders = await self.replicas.count(found)
-        return schema.Imports(imports=tuple(_status(each, holders[each.id]) for each in found))
+        rows = (self._status(each, holders[each.id]) for each in found)
+        return schema.Imports(imports=tuple(rows))
 
     def is_idle(self) -> bool:
         """Whether no import is being uploaded."""
@@ -160,7 +161,9 @@ class ImportService(Struct, frozen=True, kw_only=True):
             digest = Digest(line.decode(errors="replace").strip())
             if (size := blobs.get(digest)) is None:
                 raise UsageError(f"the upload has {digest[:80]!r}, which no name needs")
-            if self.cache.has_own_copy(digest) and await self.cache.verify(digest):
+            is_right = self.cache.has_own_copy(digest) and await self.cache.verify(digest)
+            await self.cache.space.drop_unreadable([digest])
+            if is_right:
                 for start in range(0, size, _SKIPPED):
                     await body.readexactly(min(_SKIPPED, size - start))
             elif self.cache.has_own_copy(digest):  # `verify` removes a copy with wrong hashes
@@ -190,7 +193,18 @@ class ImportService(Struct, frozen=True, kw_only=True):
             reasons = "; ".join(progress.failures[:_MAX_LISTED])
             text = f"{imported.name} is imported, but has only {has}: {reasons}"
             raise ApiError(f"{text}; the cluster keeps trying", status=503)
-        return _status(imported, progress.held)
+        return self._status(imported, progress.held)
+
+    def _status(self, imported: Imported, holders: Sequence[Node]) -> schema.ImportStatus:
+        return schema.ImportStatus(
+            image=imported.name,
+            digest=imported.content.digest,
+            size=imported.content.size,
+            replicas=imported.replicas,
+            holders=tuple(sorted(each.name for each in holders)),
+            omitted_platforms=tuple(omitted_platforms(imported.content)),
+            is_held_here=imported.id in self.catalog.held,
+        )
 
     async def _from_cache(self, name: str) -> Content:
         """An image that was pulled through this node, whatever its registry says now."""
@@ -268,17 +282,6 @@ async def _read_upload(body: StreamReader) -> Upload:
         return msgspec.json.decode(line, type=Upload)
     except (ValueError, RecursionError, HttpProcessingError) as error:
         raise UsageError(f"the upload is malformed, or has too many names: {error}") from error
-
-
-def _status(imported: Imported, holders: Sequence[Node]) -> schema.ImportStatus:
-    return schema.ImportStatus(
-        image=imported.name,
-        digest=imported.content.digest,
-        size=imported.content.size,
-        replicas=imported.replicas,
-        holders=tuple(sorted(each.name for each in holders)),
-        omitted_platforms=tuple(omitted_platforms(imported.content)),
-    )
 
 
 def _names(nodes: Sequence[Node]) -> str:

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import errno
 import os
-import shutil
 import signal
 import time
 from contextlib import suppress
@@ -18,6 +16,7 @@ from pathlib import Path
 
 from eagle_node.api.schema import MemberStatus, Status
 from eagle_node.app.identity import forget_membership, stored_node_id
+from eagle_node.cache.files import delete_cache
 from eagle_node.cli import service
 from eagle_node.cli.join import KEY_FILE
 from eagle_node.cli.mirror import take_back, uses_node
@@ -132,7 +131,12 @@ async def _held_only_here(config: Config) -> list[str]:
             status = await api.status()
             if _staying_members(config, status):
                 imports = (await api.imports()).imports
-                return [each.image for each in imports if each.holders == (status.node.name,)]
+                own = (status.node.name,)
+                return [
+                    each.image
+                    for each in imports
+                    if each.holders == own or (each.is_held_here and not each.holders)
+                ]
     return []
 
 
@@ -207,22 +211,23 @@ def _stop(files: ConfigFiles, config: Config) -> None:
 
 
 def _delete_data(data_dir: Path) -> None:
-    """A directory with another name than the program's may hold others' files. Raises `OSError`."""
+    """Raises `OSError`.
+
+    Other directories stay, such as a blob store or a mount. A data directory with another name than
+    the program's may also hold others' files, so it loses only the cache.
+    """
     if not is_directory(data_dir):
         return
-    is_own = data_dir.name == "eagle-node"
-    for path in data_dir.iterdir() if is_own else data_dir.glob("cache"):
-        if is_directory(path) and not path.is_symlink():
-            shutil.rmtree(path, onexc=_ignore_mount_point)
-        else:
-            path.unlink()
-    rest = "" if is_own else "; delete its other files yourself"
+    delete_cache(data_dir / "cache")
+    if data_dir.name == "eagle-node":
+        for path in (*data_dir.glob("catalog/*"), *data_dir.iterdir()):
+            if path.is_symlink() or not is_directory(path):
+                path.unlink()
+        with suppress(OSError):
+            (data_dir / "catalog").rmdir()
+    has_more = any(files for _, _, files in data_dir.walk())
+    rest = "; delete its other files yourself" if has_more else ""
     print(f"{data_dir}: the cache is deleted{rest}")
-
-
-def _ignore_mount_point(_: object, __: str, error: BaseException) -> None:
-    if getattr(error, "errno", None) != errno.EBUSY:
-        raise error
 
 
 def _delete(path: Path) -> None:

@@ -8,7 +8,6 @@ import json
 import signal
 import time
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,10 +20,9 @@ from yarl import URL
 
 from eagle_node.api.client import ApiClient
 from eagle_node.api.routes import SOCKET_FILE
-from eagle_node.cache.files import blob_directory
 from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
-from eagle_node.common.values import Digest, digest_of
+from eagle_node.common.values import digest_of
 from eagle_node.peer.health import SILENCE_S
 from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.images import parse_platform
@@ -725,18 +723,3 @@ async def test_an_import_that_cannot_succeed_pulls_nothing(
             with pytest.raises(CommandFailed, match=r"cache has 16.* on another host$"):
                 await imported(node, name)
         assert (await traffic(node))["served_bytes"] < MIB
-
-
-async def test_the_only_replica_outlasts_a_read_error(node: Node, image: Image) -> None:
-    """It does not count meanwhile. A link to itself fails each call, as a disk with EIO does."""
-    await imported(node, image.layout, IMAGE, "--replicas=1")
-    layer = Digest(image.layers[0].digest)
-    data = blob_directory(node.directory / "data" / "cache", layer) / "data"
-    aside = data.rename(data.with_name("aside"))
-    data.symlink_to(data)
-    with suppress(aiohttp.ClientError):
-        assert (await http.get(blob_url(node, layer))).status != 200
-    assert await holders(node) == {IMAGE: []}
-    aside.rename(data)
-    await until_value(partial(holders, node), lambda found: found[IMAGE], timeout=60)
-    await pull_image(node, image)

@@ -703,6 +703,19 @@ async def test_only_the_last_host_leaves_with_the_only_replica(hosts: Hosts) -> 
     await hosts.run(last, "leave")
 
 
+@pytest.mark.parametrize("name", ["eagle-node", "shared"])
+async def test_uninstall_deletes_only_the_nodes_files(hosts: Hosts, name: str) -> None:
+    config = hosts.config("a")
+    config.write_text(config.read_text().replace('"data"', f'"{name}"'))
+    data = config.parent / name
+    own = write(data / "cache" / "ab" / ("ab" * 32) / "data", "a layer")
+    state = write(data / "catalog" / "entries.json", "{}")
+    foreign = [write(data / each, "mine") for each in ("cache/models/weights", "store/sha256/ab/a")]
+    assert "delete its other files yourself" in await hosts.run("a", "uninstall")
+    assert (own.exists(), state.exists()) == (False, name == "shared")
+    assert all(each.exists() for each in foreign)
+
+
 async def test_a_host_whose_members_do_not_answer_is_not_the_last_one(hosts: Hosts) -> None:
     node, other = await hosts.cluster("a", "b")
     await other.terminate()

@@ -1,0 +1,115 @@
+"""Faults of the host that has the only replica of an import, or is about to have it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from eagle_node.cache.files import blob_directory
+from eagle_node.common.values import Digest, digest_of
+from tests.integration.catalog.commands import holders, imported
+from tests.integration.cluster.hosts import Hosts
+from tests.support import MIB, http, write
+from tests.support.images import Image, random_image
+from tests.support.node import Node
+from tests.support.origin import NAME
+from tests.support.pulls import REPOSITORY, blob_url, pull_image
+from tests.support.site import scripted_site
+from tests.support.waiting import until_value
+
+IMAGE = f"{NAME}/{REPOSITORY}:latest"
+
+
+@pytest.fixture
+def image(tmp_path: Path) -> Image:
+    return random_image(tmp_path / "image", [MIB])
+
+
+@pytest.fixture
+async def hosts(tmp_path: Path) -> AsyncIterator[Hosts]:
+    async with scripted_site(tmp_path) as here:
+        yield Hosts(here)
+
+
+def layer_file(node: Node, image: Image) -> Path:
+    return (
+        blob_directory(node.directory / "data" / "cache", Digest(image.layers[0].digest)) / "data"
+    )
+
+
+async def until_holders(node: Node, count: int) -> list[str]:
+    found = await until_value(
+        partial(holders, node), lambda now: IMAGE in now and len(now[IMAGE]) == count, timeout=60
+    )
+    return found[IMAGE]
+
+
+async def with_one_replica(hosts: Hosts, image: Image) -> tuple[Node, Node]:
+    """The holder, and the other node."""
+    first, second = await hosts.cluster("a", "b")
+    await imported(first, image.layout, IMAGE, "--replicas=1")
+    return (first, second) if await until_holders(first, 1) == ["a"] else (second, first)
+
+
+async def make_unreadable(node: Node, image: Image) -> Path:
+    """Returns where the bytes are. A link to itself fails each call, as a disk with EIO does."""
+    data = layer_file(node, image)
+    aside = data.rename(data.with_name("aside"))
+    data.symlink_to(data)
+    with suppress(aiohttp.ClientError):
+        await http.get(blob_url(node, image.layers[0].digest))
+    await node.until_logged("it cannot be read")
+    return aside
+
+
+async def test_it_outlasts_a_read_error_and_an_uninstall_meanwhile(
+    hosts: Hosts, image: Image
+) -> None:
+    first, second = await hosts.cluster("a", "b")
+    await second.terminate()
+    await first.until_logged("b (127.0.0.1) left")
+    await imported(first, image.layout, IMAGE, "--replicas=1")
+    aside = await make_unreadable(first, image)
+    assert await holders(first) == {IMAGE: []}
+    assert "the only live replica" in await hosts.refused("a", "uninstall")
+    aside.rename(layer_file(first, image))
+    await until_holders(first, 1)
+    await pull_image(first, image)
+
+
+@pytest.mark.parametrize("names", ["a", "ab"], ids=["by an import", "from another replica"])
+async def test_one_that_stays_unreadable_is_replaced(
+    hosts: Hosts, image: Image, names: str
+) -> None:
+    node, *others = await hosts.cluster(*names)
+    await imported(node, image.layout, IMAGE)
+    await make_unreadable(node, image)
+    if not others:
+        await imported(node, image.layout, IMAGE)
+    await until_holders(node, len(names))
+    assert digest_of(layer_file(node, image).read_bytes()) == image.layers[0].digest
+
+
+async def test_its_host_is_a_holder_again_after_it_has_lost_its_catalog(
+    hosts: Hosts, image: Image
+) -> None:
+    holder, other = await with_one_replica(hosts, image)
+    await holder.terminate()
+    write(holder.directory / "data" / "catalog" / "entries.json", "damaged")
+    await holder.start()
+    assert await until_holders(other, 1) == [holder.directory.name]
+
+
+async def test_a_new_holder_verifies_what_it_had_cached(hosts: Hosts, image: Image) -> None:
+    holder, other = await with_one_replica(hosts, image)
+    await pull_image(other, image)
+    await other.restart()
+    with layer_file(other, image).open("r+b") as file:
+        file.write(b"damage")
+    await imported(holder, image.layout, IMAGE, "--replicas=2")
+    assert digest_of(layer_file(other, image).read_bytes()) == image.layers[0].digest
