@@ -522,7 +522,7 @@ class ImportStatus(Struct, frozen=True, kw_only=True):
         tuple[str, ...], about("Those that its index names, and that were not imported.")
     ] = ()
     is_held_here: Annotated[
-        bool, about("Whether this node keeps a replica, even one that is not whole now.")
+        bool, about("Whether this node has a replica, even one that is damaged or unreadable.")
     ] = False
 
 

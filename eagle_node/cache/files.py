@@ -20,6 +20,7 @@ import glob
 import hashlib
 import logging
 import os
+import re
 import resource
 import shutil
 import sys
@@ -298,8 +299,11 @@ class FileHasher:
     def step(self) -> int:
         """Hash the next bytes; returns their number, 0 at the end. Raises `OSError`."""
         data = self._buffer[: self._size - self._offset]
-        if self._files.read_or_raise(data, self._offset) < len(data):
-            raise OSError(0, "the file is cut")
+        filled = 0
+        while filled < len(data):  # a read ends early before an error, and the next one has it
+            if not (count := self._files.read_or_raise(data[filled:], self._offset + filled)):
+                raise OSError(0, "the file is cut")
+            filled += count
         self._sha256.update(data)
         self._hashes.append(hash_pieces(data, piece_size_of(self._size)))
         self._offset += len(data)
@@ -413,11 +417,15 @@ def recover(root: Path) -> list[StoredBlob]:
 
 def delete_cache(root: Path) -> None:
     """Delete the blobs and the index of a stopped node, and nothing else. Raises `OSError`."""
-    for directory, _ in _directories(root):
-        shutil.rmtree(directory)
-    for path in root.glob(f"{INDEX}*"):
-        path.unlink()
-    for path in (*root.glob("[0-9a-f][0-9a-f]"), root):
+    paths = list(root.iterdir()) if os.path.isdir(root) else []  # `glob` hides errors
+    prefixes = [each for each in paths if re.fullmatch("[0-9a-f]{2}", each.name) and each.is_dir()]
+    for directory in (each for prefix in prefixes for each in prefix.iterdir()):
+        if re.fullmatch("[0-9a-f]{64}", directory.name):
+            shutil.rmtree(directory)
+    for path in paths:
+        if path.name.startswith(INDEX):
+            path.unlink()
+    for path in (*prefixes, root):
         with suppress(OSError):  # it has other files, or is a mount point
             path.rmdir()
 

@@ -124,6 +124,8 @@ class Replicas:
         """For each content, that of its latest import."""
         self._unverified: set[Digest] = set()
         """The held contents that were imported again, which is how an operator repairs them."""
+        self._verified: set[Digest] = set()
+        """Those that a copy has verified. Its retries need not read them again."""
         self._copies: dict[Digest, asyncio.Task[None]] = {}
         self._due: dict[Digest, float] = {}
         """When each held content is looked after again. One that is missing is due."""
@@ -256,6 +258,7 @@ class Replicas:
 
     async def _release(self, content: Digest) -> None:
         self._shortages.pop(content, None)
+        self._verified.discard(content)
         await self._catalog.set_held(content, is_held=False)
         self._tell_cache()
 
@@ -329,11 +332,12 @@ class Replicas:
 
         A new holder reads what it has cached before: another node may give its copy up for it.
         """
-        is_new = imported.id not in self._catalog.held and imported.id not in self._failures
+        is_new = imported.id not in self._catalog.held and imported.id not in self._verified
         if is_new or imported.id in self._unverified:
             for digest in filter(self._cache.has_own_copy, imported.content.blobs):
                 await self._cache.verify(digest)
             self._unverified.discard(imported.id)
+            self._verified.add(imported.id)
 
     def _copy_ended(self, content: Digest) -> None:
         del self._copies[content]
@@ -342,13 +346,14 @@ class Replicas:
     def _adopt_after_change(self) -> None:
         """Become a holder of the new contents that are whole here, and would be placed here.
 
-        A node that has lost its catalog may have the only replica. No holder would ask for it.
+        A node that has lost its catalog may have the only replica, and no holder would ask for it.
+        It may also have stood in for another, so after known damage the placement does not count.
         """
         known = self._wanted.keys() | self._catalog.held
         self._follow_catalog()
         for content in filter(self._is_whole, self._wanted.keys() - known):
             nodes = placement(content, self.finder.able_nodes())[: self._wanted[content].replicas]
-            if any(each.id == self._members.own_id for each in nodes):
+            if self._catalog.was_damaged or any(each.id == self._members.own_id for each in nodes):
                 self._hold(content)
 
     def _follow_catalog(self) -> None:
@@ -360,6 +365,7 @@ class Replicas:
         self._versions = versions
         self._unverified = (self._unverified | repeated) & self._catalog.held & versions.keys()
         unchanged = versions.keys() - repeated
+        self._verified &= unchanged
         for content in self._copies.keys() - unchanged:
             self._copies[content].cancel()
         for content in self._failures.keys() - unchanged:

@@ -196,6 +196,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
         return self._status(imported, progress.held)
 
     def _status(self, imported: Imported, holders: Sequence[Node]) -> schema.ImportStatus:
+        has_blobs = all(map(self.cache.has_own_copy, imported.content.blobs))
         return schema.ImportStatus(
             image=imported.name,
             digest=imported.content.digest,
@@ -203,7 +204,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
             replicas=imported.replicas,
             holders=tuple(sorted(each.name for each in holders)),
             omitted_platforms=tuple(omitted_platforms(imported.content)),
-            is_held_here=imported.id in self.catalog.held,
+            is_held_here=imported.id in self.catalog.held and has_blobs,
         )
 
     async def _from_cache(self, name: str) -> Content:

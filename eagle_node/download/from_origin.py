@@ -524,13 +524,15 @@ class OriginSource:
         permission = await self._authorizations.check(request.blob, request.credentials)
         delete_if_wrong = partial(store.delete_if_wrong, download.digest)
         download.finished.add_done_callback(delete_if_wrong)
+        received = download.received
         source = store.source(download.digest, size, is_last_resort=is_last_resort)
         try:
             file = await download.open(size, permission.age_s)
             file.may_differ_from_origin = True
             await self._fetch_from("", download, source).run(permission.age_s)
         except (BlobNotFound, StoreIsLate, Unavailable) as error:
-            download.finished.remove_done_callback(delete_if_wrong)  # others send the rest
+            if download.received == received:
+                download.finished.remove_done_callback(delete_if_wrong)
             then = "" if is_last_resort else "; falling back to the registry"
             log.warning("%s: the blob store failed%s: %s", request.blob, then, error)
             return False

@@ -12,7 +12,7 @@ import pytest
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.values import Digest, digest_of
-from tests.integration.catalog.commands import holders, imported
+from tests.integration.catalog.commands import command, holders, imported
 from tests.integration.cluster.hosts import Hosts
 from tests.support import MIB, http, write
 from tests.support.images import Image, random_image
@@ -27,7 +27,7 @@ IMAGE = f"{NAME}/{REPOSITORY}:latest"
 
 @pytest.fixture
 def image(tmp_path: Path) -> Image:
-    return random_image(tmp_path / "image", [MIB])
+    return random_image(tmp_path / "image", [2 * MIB])
 
 
 @pytest.fixture
@@ -98,7 +98,13 @@ async def test_one_that_stays_unreadable_is_replaced(
 async def test_its_host_is_a_holder_again_after_it_has_lost_its_catalog(
     hosts: Hosts, image: Image
 ) -> None:
-    holder, other = await with_one_replica(hosts, image)
+    """It stands in for the first node of the placement, which has no room."""
+    other, holder = await with_one_replica(hosts, image)
+    await command(other, "images", IMAGE, "--remove")
+    await other.until_status(lambda status: not status["cache"]["pinned_bytes"])
+    await hosts.run(other.directory.name, "config", "set", "cache-size", "1MB")
+    await other.until_status(lambda status: status["cache"]["limit_bytes"] == 10**6)
+    await imported(holder, image.layout, IMAGE, "--replicas=1")
     await holder.terminate()
     write(holder.directory / "data" / "catalog" / "entries.json", "damaged")
     await holder.start()

@@ -161,6 +161,17 @@ async def test_a_corrupt_blob_in_a_read_only_store_fails_one_pull_and_is_reporte
     assert any(f"wrong bytes in {OBJECT}" in each.text for each in node.blob_store.problems())
 
 
+async def test_a_corrupt_stored_blob_that_also_breaks_off_fails_only_one_pull(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put(bytes(len(DATA)))
+    store.break_at = len(DATA) // 2
+    with pytest.raises(DigestMismatch):
+        await node.read(BLOB)
+    await store.deleted.wait()
+    assert await node.read(BLOB) == DATA
+
+
 async def test_wrong_bytes_of_the_registry_delete_no_stored_blob(
     node: LocalNode, store: Store
 ) -> None:
