@@ -39,7 +39,7 @@ from eagle_node.cache.disk import PROCESS_LIMITS, Disk
 from eagle_node.cache.hashes import PieceHashes, hash_pieces, root_of, slots_of
 from eagle_node.common import json
 from eagle_node.common.errors import BadDigest, DiskFailure, Overloaded, Unavailable
-from eagle_node.common.files import memory_file, sync_file
+from eagle_node.common.files import is_directory, memory_file, sync_file
 from eagle_node.common.layout import MAX_SIZE, layout_of, piece_size_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.sqlite import OptionalStore, TableStore
@@ -417,8 +417,9 @@ def recover(root: Path) -> list[StoredBlob]:
 
 def delete_cache(root: Path) -> None:
     """Delete the blobs and the index of a stopped node, and nothing else. Raises `OSError`."""
-    paths = list(root.iterdir()) if os.path.isdir(root) else []  # `glob` hides errors
-    prefixes = [each for each in paths if re.fullmatch("[0-9a-f]{2}", each.name) and each.is_dir()]
+    paths = list(root.iterdir()) if is_directory(root) else []  # `glob` hides errors
+    named = (each for each in paths if re.fullmatch("[0-9a-f]{2}", each.name))
+    prefixes = list(filter(is_directory, named))
     for directory in (each for prefix in prefixes for each in prefix.iterdir()):
         if re.fullmatch("[0-9a-f]{64}", directory.name):
             shutil.rmtree(directory)
