@@ -403,7 +403,7 @@ def recover(root: Path) -> list[StoredBlob]:
             closed.append(directory)
         except (OSError, ValueError) as error:
             if isinstance(error, OSError) and not is_loss(error):
-                log.warning("%s is left alone until the next start: %s", directory, error.strerror)
+                log.warning("%s does not count as cached: %s", directory, error.strerror)
                 continue
             shutil.rmtree(directory, ignore_errors=True)
             removed += 1

@@ -451,7 +451,7 @@ class Space:
         return unused
 
     async def drop_unreadable(self, digests: Iterable[Digest]) -> None:
-        """Make way for another copy of those of these replicas that could not be opened."""
+        """Drop the blobs among ``digests`` whose last opening failed, so they are fetched again."""
         await self.drop_all(self._inventory.unreadable.intersection(digests))
 
     def _evict_all(self, digests: Collection[Digest]) -> None:

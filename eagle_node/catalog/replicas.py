@@ -122,10 +122,10 @@ class Replicas:
         """For each content, the import that states the most replicas."""
         self._versions: dict[Digest, int] = {}
         """For each content, that of its latest import."""
-        self._unverified: set[Digest] = set()
-        """The held contents that were imported again, which is how an operator repairs them."""
+        self._reimported: set[Digest] = set()
+        """Held contents whose blobs must be verified: an operator repairs one by a new import."""
         self._verified: set[Digest] = set()
-        """Those that a copy has verified. Its retries need not read them again."""
+        """Contents whose cached blobs a copy has verified. Its retries need not read them again."""
         self._copies: dict[Digest, asyncio.Task[None]] = {}
         self._due: dict[Digest, float] = {}
         """When each held content is looked after again. One that is missing is due."""
@@ -285,7 +285,7 @@ class Replicas:
         """Start to fetch what is missing or damaged, unless that has just failed."""
         if content not in self._wanted:
             return ReplicaState("failed", "it was removed or replaced meanwhile")
-        is_held = content in self._catalog.held and content not in self._unverified
+        is_held = content in self._catalog.held and content not in self._reimported
         is_saved = content not in self._copies  # the task ends once `held` is on the disk
         if is_held and is_saved and self._is_whole(content):
             return _HELD
@@ -333,10 +333,10 @@ class Replicas:
         A new holder reads what it has cached before: another node may give its copy up for it.
         """
         is_new = imported.id not in self._catalog.held and imported.id not in self._verified
-        if is_new or imported.id in self._unverified:
+        if is_new or imported.id in self._reimported:
             for digest in filter(self._cache.has_own_copy, imported.content.blobs):
                 await self._cache.verify(digest)
-            self._unverified.discard(imported.id)
+            self._reimported.discard(imported.id)
             self._verified.add(imported.id)
 
     def _copy_ended(self, content: Digest) -> None:
@@ -363,7 +363,7 @@ class Replicas:
         versions = {each.id: each.version for each in by_version}
         repeated = {key for key, old in self._versions.items() if versions.get(key, 0) > old}
         self._versions = versions
-        self._unverified = (self._unverified | repeated) & self._catalog.held & versions.keys()
+        self._reimported = (self._reimported | repeated) & self._catalog.held & versions.keys()
         unchanged = versions.keys() - repeated
         self._verified &= unchanged
         for content in self._copies.keys() - unchanged:

@@ -489,9 +489,9 @@ class OriginSource:
             return
         with self._scheduler.waiting(download):
             pause_s = _FIRST_SEGMENT_S if download.request.blob.url_path else _KEEPALIVE_S
-            while fetch.may_request_later and not await self._scheduler.wait_turn(
-                download, file, pause_s
-            ):
+            while fetch.may_request_later:
+                if await self._scheduler.wait_turn(download, file, pause_s):
+                    return
                 pause_s = _KEEPALIVE_S
                 try:
                     await fetch.fetch_one_segment(file)
