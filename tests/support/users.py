@@ -20,6 +20,9 @@ from tests.support import ROOT
 NOBODY = 65534
 OTHER = 4711
 """A second user, who has no name."""
+_DAC = "-dac_override,-dac_read_search"
+WITH_FILE_PERMISSIONS = ("setpriv", f"--bounding-set={_DAC}", f"--inh-caps={_DAC}", "--")
+"""The prefix of a command that stays root, but cannot pass by the permissions of files."""
 _MS_BIND = 0x1000
 _MS_PRIVATE_TREE = 0x44000
 """mount(2): MS_PRIVATE and MS_REC."""

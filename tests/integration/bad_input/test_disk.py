@@ -60,6 +60,7 @@ from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, blob_url, pull_blob, pull_image
 from tests.support.scripted_image import ScriptedImage
 from tests.support.site import Site, scripted_site, site
+from tests.support.users import NOBODY, WITH_FILE_PERMISSIONS
 from tests.support.waiting import until, until_value
 from tests.unit.tracker.builders import blob, holds, node, peers_of, request
 from tests.wire import RELEASES, data_directory, recording
@@ -94,6 +95,21 @@ async def test_an_image_is_served_on_a_full_disk_and_cached_later(disk: Path) ->
         await node.until_status(lambda status: not has_disk_problem(status))
         await pull_image(node, image)
         await node.until_cached(len(image.blobs))
+
+
+async def test_the_remedy_for_a_cache_of_another_user_works(tmp_path: Path) -> None:
+    program = (*WITH_FILE_PERMISSIONS, *EAGLE_NODE)
+    async with (
+        scripted_origin() as origin,
+        eagle_node(tmp_path / "a", *origin.flags, program=program) as node,
+    ):
+        os.chown(node.directory / "data" / "cache", NOBODY, NOBODY)
+        await pull_blob(node, origin.add_random(MIB, seed="passes through"))
+        (problem,) = problems(await node.until_status(has_disk_problem))
+        await run(problem["remedy"].removeprefix("run: ").partition(";")[0].split())
+        await node.until_status(lambda status: not has_disk_problem(status))
+        await pull_blob(node, origin.add_random(MIB, seed="stays"))
+        await node.until_cached(1)
 
 
 async def test_the_cache_gives_space_back_to_other_programs(disk: Path, here: Site[Origin]) -> None:

@@ -16,8 +16,7 @@ from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import pull_blob
 from tests.support.scripted_image import ScriptedImage
-
-NOBODY = 65534
+from tests.support.users import NOBODY, WITH_FILE_PERMISSIONS
 
 
 async def _failure(data: Path, *flags: str, prefix: Sequence[str] = (), status: int = 1) -> str:
@@ -141,9 +140,7 @@ async def test_a_database_that_was_removed_is_made_again(tmp_path: Path) -> None
 async def test_a_data_directory_of_another_user_cannot_be_used(tmp_path: Path) -> None:
     (closed := tmp_path / "closed").mkdir(mode=0o700)
     os.chown(closed, NOBODY, NOBODY)
-    dropped = "-dac_override,-dac_read_search"  # with which root may read and write anything
-    without = ("setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped}", "--")
-    line = await _failure(closed, prefix=without)
+    line = await _failure(closed, prefix=WITH_FILE_PERMISSIONS)
     assert "ermission denied" in line
     assert "--data-dir" in line
 
