@@ -28,7 +28,13 @@ from eagle_node.catalog.contents import collect_image, descriptor_of, stored_man
 from eagle_node.catalog.messages import Content, StoredManifest
 from eagle_node.cli.output import new_console, print_notice
 from eagle_node.common.errors import Denied, DigestMismatch, EagleError, Unavailable
-from eagle_node.common.files import exists, is_regular_file, locked_directory, write_atomically
+from eagle_node.common.files import (
+    exists,
+    is_regular_file,
+    locked_directory,
+    partial_file,
+    write_atomically,
+)
 from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import map_concurrently, monotonic
 from eagle_node.common.text import format_size, printable
@@ -44,6 +50,7 @@ from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.registry import images
 from eagle_node.registry.endpoints import next_link
 from eagle_node.registry.files import GitBlob
+from eagle_node.registry.health import parse_retry_after
 from eagle_node.registry.images import BlobDescriptor
 from eagle_node.registry.names import ImageReference, Reference, Repository
 from eagle_node.registry.responses import MANIFESTS, OCI_INDEX
@@ -235,7 +242,7 @@ class Fetcher:
 
         Raises `DigestMismatch` only for bytes that have all come now.
         """
-        if isinstance(out, Path) and await asyncio.to_thread(os.path.exists, partial_path(out)):
+        if isinstance(out, Path) and await asyncio.to_thread(os.path.exists, partial_file(out)):
             try:
                 return await self.download(source, out, advance)
             except DigestMismatch:
@@ -244,7 +251,7 @@ class Fetcher:
 
     async def _to_file(self, source: Source, path: Path, advance: Advance) -> int:
         """The file is ``.NAME.part`` until it is verified. A later call resumes that."""
-        part = partial_path(path)
+        part = partial_file(path)
         with writing(part), part.open("a+b") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -332,17 +339,12 @@ async def _error_of(reply: aiohttp.ClientResponse, registry: str | None) -> Deni
     text = f"{reply.status} {reply.reason}: {_message(await reply.read())}"
     if reply.status == 401 and registry is not None:
         text += f"; check the name, and log in: docker login {registry}"
-    if (wait_s := reply.headers.get("Retry-After", "")).isdecimal():
+    if (wait_s := parse_retry_after(reply.headers.get("Retry-After", ""))) is not None:
         text += f"; try again in {wait_s} s"
     if reply.status >= 500:
         return Unavailable(text)
-    retry_after = wait_s if wait_s and "RateLimit" in reply.headers else None
-    return Denied(text, status=reply.status, code="UNKNOWN", retry_after=retry_after)
-
-
-def partial_path(path: Path) -> Path:
-    """Where the bytes of ``path`` are until they are verified."""
-    return path.with_name(f".{path.name}.part")
+    retry_after_s = wait_s if "RateLimit" in reply.headers else None
+    return Denied(text, status=reply.status, code="UNKNOWN", retry_after_s=retry_after_s)
 
 
 def _verify(source: Source, found: str, cause: str) -> None:

@@ -37,8 +37,8 @@ class Denied(EagleError):
     """The registry or its token service answers with an error.
 
     ``status`` is the HTTP status to give to the client (401, 403, 404, 416, 429 ...), ``code`` the
-    OCI error code, ``challenge`` the ``WWW-Authenticate`` value of a 401, ``retry_after`` the
-    ``Retry-After`` value of a 429 or 503.
+    OCI error code, ``challenge`` the ``WWW-Authenticate`` value of a 401, ``retry_after_s`` the
+    wait that a 429 asks for.
     """
 
     def __init__(
@@ -48,14 +48,14 @@ class Denied(EagleError):
         status: int,
         code: str,
         challenge: str | None = None,
-        retry_after: str | None = None,
+        retry_after_s: int | None = None,
         remedy: str = "",
     ) -> None:
         super().__init__(message, remedy=remedy)
         self.status = status
         self.code = code
         self.challenge = challenge
-        self.retry_after = retry_after
+        self.retry_after_s = retry_after_s
 
     @property
     def may_concern_sender(self) -> bool:
@@ -70,9 +70,15 @@ class Denied(EagleError):
 
     def copy(self) -> Denied:
         """A copy without traceback, to be cached or raised again."""
-        headers = {"challenge": self.challenge, "retry_after": self.retry_after}
         kind = NotConfigured if isinstance(self, NotConfigured) else Denied
-        return kind(str(self), status=self.status, code=self.code, remedy=self.remedy, **headers)
+        return kind(
+            str(self),
+            status=self.status,
+            code=self.code,
+            challenge=self.challenge,
+            retry_after_s=self.retry_after_s,
+            remedy=self.remedy,
+        )
 
 
 class NotConfigured(Denied):

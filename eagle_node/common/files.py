@@ -47,7 +47,7 @@ def _file_type(path: Path) -> int | None:
 
 
 def partial_file(path: Path) -> Path:
-    """Where `write_atomically` puts the new content first. A killed process leaves that file."""
+    """Where the new content of ``path`` is until it is whole. A killed process leaves that file."""
     return path.with_name(f".{path.name}.part")
 
 

@@ -13,7 +13,6 @@ from eagle_node.common.buffers import Buffer
 from eagle_node.common.errors import Denied, EagleError, NoResponse, SizeMismatch, Unavailable
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.threads import start_thread
-from eagle_node.registry.health import retry_after_s
 from eagle_node.registry.responses import RangesNotSupported, RequestedRange
 from eagle_node.upstream.interface import ByteSource, ByteStream
 
@@ -224,7 +223,7 @@ class ResumingStream:
         is_known = self._size is not None
         limited_s = 0.0
         if isinstance(error, Denied) and error.status == 429 and is_known:
-            limited_s = retry_after_s({"Retry-After": error.retry_after or ""})
+            limited_s = error.retry_after_s or 0
         may_pass = isinstance(error, Unavailable) or 0 < limited_s <= MAX_LIMITED_S
         if isinstance(error, NoResponse) and not is_known:  # it has been waited for in full
             raise error

@@ -55,7 +55,6 @@ from eagle_node.proxy.reverse_proxy import ReverseProxy
 from eagle_node.registry.authorization import DENIAL_STATUSES
 from eagle_node.registry.credentials import forwarded_credentials
 from eagle_node.registry.documents import MAX_QUESTION, Page
-from eagle_node.registry.health import retry_after_s
 from eagle_node.registry.names import READ_METHODS, Repository, oci_error
 
 log = logging.getLogger(__name__)
@@ -151,8 +150,8 @@ class HubMirror:
         status, oci_headers, _ = oci_error(error)
         kept = (hdrs.CONTENT_TYPE, hdrs.WWW_AUTHENTICATE, hdrs.RETRY_AFTER)
         headers = {str(name): oci_headers[name] for name in kept if name in oci_headers}
-        if "Retry-After" in headers:  # huggingface_hub 1.16 ignores Retry-After
-            headers["RateLimit"] = f'"hub";r=0;t={retry_after_s(headers):.0f}'
+        if wait_s := headers.get("Retry-After"):  # huggingface_hub 1.16 ignores Retry-After
+            headers["RateLimit"] = f'"hub";r=0;t={wait_s}'
         headers["X-Error-Message"] = quote(str(error), safe=bytes(range(0x20, 0x7F)))
         if isinstance(error, Denied) and _has_code_of_hub(error):
             headers["X-Error-Code"] = error.code

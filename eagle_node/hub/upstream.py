@@ -241,5 +241,5 @@ def _error_of(reply: Reply, resource: Resource) -> EagleError:
         status=error.status,
         code=printable(headers.get("X-Error-Code", ""))[:64] or error.code,
         challenge=error.challenge,
-        retry_after=error.retry_after,
+        retry_after_s=error.retry_after_s,
     )

@@ -69,6 +69,7 @@ from eagle_node.common.wire import SPOKEN, Versions
 from eagle_node.registry.connections import MAX_FIELD
 from eagle_node.registry.documents import MAX_QUESTION
 from eagle_node.registry.files import GitBlob, Sha256GitBlob
+from eagle_node.registry.health import parse_retry_after
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.responses import MAX_MANIFEST
 from eagle_node.security.trust import from_anybody
@@ -436,7 +437,8 @@ class Error(Reply, frozen=True, kw_only=True):
             return cls(text=text, kind=kind)
 
         def field(name: str, max_length: int) -> str | None:
-            value = _unicode(getattr(error, name, None) or "")
+            found = getattr(error, name, None)
+            value = "" if found is None else _unicode(str(found))
             return value if 0 < len(value) <= max_length else None
 
         return cls(
@@ -444,7 +446,7 @@ class Error(Reply, frozen=True, kw_only=True):
             status=status,
             code=field("code", 255) or "",
             challenge=field("challenge", MAX_FIELD),
-            retry_after=field("retry_after", 255),
+            retry_after=field("retry_after_s", 255),
         )
 
     def exception(self) -> EagleError:
@@ -456,7 +458,7 @@ class Error(Reply, frozen=True, kw_only=True):
             status=self.status,
             code=self.code,
             challenge=self.challenge,
-            retry_after=self.retry_after,
+            retry_after_s=parse_retry_after(self.retry_after or ""),
         )
 
 

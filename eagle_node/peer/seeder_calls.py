@@ -16,9 +16,7 @@ with the next call. It cannot find that out by itself, and its role should move
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
-import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -37,7 +35,7 @@ from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
     CredentialForwarding,
     Credentials,
-    identity_of,
+    salted_hash,
 )
 from eagle_node.registry.files import FileRef
 from eagle_node.registry.health import RECENT_S
@@ -163,7 +161,6 @@ class Refusals:
 
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
-        self._salt = secrets.token_bytes(16)
         self._confirmed = BoundedDict[bytes, _Confirmed](_MAX_QUESTIONS)
         self._failed = BoundedDict[bytes, dict[Address, float]](_MAX_QUESTIONS)
         """When each seeder has failed at a question."""
@@ -178,7 +175,7 @@ class Refusals:
         is_own_login = refusal.status == 401 and question.credentials == NODE_CREDENTIALS
         if not (refusal.may_concern_sender or is_own_login):
             return True
-        known = self._confirmed.get(self._key(question))
+        known = self._confirmed.get(_key(question))
         if known is None or known.status != refusal.status:
             return False
         return self._clock() < known.at + known.ttl_s
@@ -191,12 +188,12 @@ class Refusals:
         if isinstance(error, Denied) and self.is_final(question, error):
             raise error
         if not isinstance(error, Unreachable):
-            key = self._key(question)
+            key = _key(question)
             self._failed[key] = {**self._failed.get(key, {}), seeder: self._clock()}
 
     def origin_refused(self, question: Question, refusal: Denied) -> None:
         """The origin has refused this node itself."""
-        key = self._key(question)
+        key = _key(question)
         now = self._clock()
         self._failed.pop(key, None)
         ttl_s = DENIAL_TTL_S
@@ -214,7 +211,7 @@ class Refusals:
         """
         if not (self._failed or self._confirmed):
             return
-        key = self._key(question)
+        key = _key(question)
         served_at = self._clock() - age_s
         self._confirmed.pop(key, None)
         failed = self._failed.pop(key, {})
@@ -235,9 +232,9 @@ class Refusals:
         oldest = self._clock() - RECENT_S
         return tuple(name for name, at in self._reports.pop(seeder, {}).items() if at > oldest)
 
-    def _key(self, question: Question) -> bytes:
-        text = "\0".join((question.registry, question.subject, identity_of(question.credentials)))
-        return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=self._salt).digest()
+
+def _key(question: Question) -> bytes:
+    return salted_hash(question.registry, question.subject, credentials=question.credentials)
 
 
 class Slot:

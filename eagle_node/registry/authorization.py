@@ -6,9 +6,7 @@ asked about each combination of repository, digest and credentials.
 
 from __future__ import annotations
 
-import hashlib
 import math
-import secrets
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, ClassVar, NewType, Protocol
@@ -37,7 +35,7 @@ from eagle_node.registry.credentials import (
     NODE_CREDENTIALS,
     ClientCredentials,
     Credentials,
-    identity_of,
+    salted_hash,
 )
 from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.names import BlobRef, ImageReference, Repository
@@ -187,11 +185,10 @@ class _Token(Struct, frozen=True):
 class RepositoryDenials:
     """When each client was last denied a repository. All caches of a node share one record.
 
-    A ``group`` is a hash of credentials and repository with `salt`.
+    A ``group`` is a `salted_hash` of credentials and repository.
     """
 
     def __init__(self, limit: int = MAX_PERMISSIONS) -> None:
-        self.salt = secrets.token_bytes(16)
         self.count = 0
         self._limit = limit
         self._last = BoundedDict[bytes, tuple[float, int]](limit)
@@ -310,14 +307,14 @@ class AuthorizationCache:
         Until it expires, it has the login's stale permissions in ``repositories``: a token service
         may answer while its registry is down. ``lifetime_s`` is None if the service states none.
         """
-        key = self.salted(registry, credentials=token).digest()
+        key = salted_hash(registry, credentials=token)
         self._tokens[key] = _Token(login, self._clock() + (lifetime_s or math.inf))
         for name in repositories:
             scope = self._token_scope(Repository(registry, name), token)
             self._token_scopes.set(scope, None, ttl_s=lifetime_s or DEFAULT_LIFETIME_S)
 
     def _token_scope(self, repository: Repository, token: Credentials) -> bytes:
-        return self.salted(*repository.permission_key, credentials=token).digest()
+        return salted_hash(*repository.permission_key, credentials=token)
 
     def login_of(self, blob: BlobRef, credentials: Credentials) -> Credentials | None:
         """The login for which a token of the blob's registry was issued; None if it is unknown."""
@@ -327,7 +324,7 @@ class AuthorizationCache:
     def _token(self, blob: BlobRef, credentials: Credentials) -> _Token | None:
         if not self._tokens or blob.url_path:
             return None
-        return self._tokens.get(self.salted(blob.registry, credentials=credentials).digest())
+        return self._tokens.get(salted_hash(blob.registry, credentials=credentials))
 
     def _has_token_expired(self, blob: BlobRef, credentials: Credentials, denial: Denied) -> bool:
         """Whether that is the cause of ``denial``, which then says nothing about the login."""
@@ -389,14 +386,9 @@ class AuthorizationCache:
     def key(self, blob: BlobRef, credentials: Credentials) -> AuthorizationKey:
         """The cache key. A signed URL is a credential too, so its query is included."""
         scope = Scope.of(blob, self._repository_of)
-        group = self.salted(*scope.permission_key, credentials=credentials)
-        whole = self.salted(*blob.permission_key, credentials=credentials)
-        return AuthorizationKey(group.digest()[_GROUP] + whole.digest())
-
-    def salted(self, *parts: str, credentials: Credentials) -> hashlib.blake2b:
-        """A salted hash of ``parts`` and ``credentials``."""
-        text = "\0".join((*parts, identity_of(credentials)))
-        return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=self._denials.salt)
+        group = salted_hash(*scope.permission_key, credentials=credentials)
+        whole = salted_hash(*blob.permission_key, credentials=credentials)
+        return AuthorizationKey(group[_GROUP] + whole)
 
     def get(self, blob: BlobRef, credentials: Credentials) -> BlobPermission | None:
         """The unexpired permission, or None on a cache miss. A cached denial raises `Denied`."""

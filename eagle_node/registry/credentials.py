@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import base64
 import fnmatch
+import hashlib
 import logging
 import math
 import os
 import re
+import secrets
 import shutil
 import signal
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -92,6 +94,15 @@ def token_expiry(credentials: Credentials) -> float:
 def identity_of(credentials: Credentials) -> str:
     """A string that is unique for these credentials. It contains the client's secret."""
     return f"{type(credentials).__name__} {authorization_of(credentials)}"
+
+
+_SALT = secrets.token_bytes(16)
+
+
+def salted_hash(*parts: str, credentials: Credentials) -> bytes:
+    """A key for ``parts`` and ``credentials`` that reveals no secret. Each process has its salt."""
+    text = "\0".join((*parts, identity_of(credentials)))
+    return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), key=_SALT).digest()
 
 
 HELPER_TTL_S = 60.0

@@ -7,10 +7,8 @@ without one. Any response ends both, also that to a ping. `registry.waiting` act
 from __future__ import annotations
 
 import email.utils
-import hashlib
 import math
 import re
-import secrets
 from collections.abc import Mapping
 
 from msgspec import Struct
@@ -31,9 +29,9 @@ from eagle_node.common.errors import (
 from eagle_node.common.expiring import ExpiringDict
 from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
-from eagle_node.registry.credentials import Credentials, identity_of
+from eagle_node.registry.credentials import Credentials, salted_hash
 
-MAX_WAIT_S = 3600.0
+MAX_WAIT_S = 3600
 """Limits ``Retry-After``, so that one header cannot block a registry for days."""
 FORGET_S = 600.0
 """A failure is reported for this long, so that a mistyped name disappears from the status."""
@@ -69,7 +67,6 @@ class RegistryHealth:
 
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
-        self._salt = secrets.token_bytes(16)
         self._limits = ExpiringDict[tuple[str, bytes], EagleError](_MAX_LIMITS, clock=clock)
         """The error of each current rate limit, by `_key`."""
         self._failing = ExpiringDict[str, _Failure](_MAX_REGISTRIES, FORGET_S, clock=clock)
@@ -83,13 +80,13 @@ class RegistryHealth:
 
     def admit(self, registry: str, credentials: Credentials, quota: str = "") -> None:
         """Raise `Denied` or `Unavailable` during a rate limit."""
-        key = self._key(registry, credentials, quota)
+        key = _key(registry, credentials, quota)
         if (error := self._limits.get(key)) is None:
             return
         left = math.ceil(self._limits.left_s(key))
         message = f"{error}; next attempt in {left} s"
         if isinstance(error, Denied):
-            raise Denied(message, status=error.status, code=error.code, retry_after=str(left))
+            raise Denied(message, status=error.status, code=error.code, retry_after_s=left)
         raise Unavailable(message)
 
     def heard(self, registry: str) -> None:
@@ -132,15 +129,16 @@ class RegistryHealth:
         if status < 500 and status != 429:
             self._failing.pop(registry, None)
             return
-        is_limit = status == 429 or (status == 503 and retry_after_s(headers) > 0)
+        wait_s = parse_retry_after(headers.get("Retry-After", ""), headers.get("Date", ""))
+        is_limit = status == 429 or (status == 503 and bool(wait_s))
         if is_limit or not is_optional:
             self._record_failure(registry, reason)
         message = f"registry {registry} answered {status}"
         if status == 429:
             denial = Denied(message, status=429, code="TOOMANYREQUESTS")
-            self._limit(self._key(registry, credentials, quota), headers, denial)
+            self._limit(_key(registry, credentials, quota), wait_s, denial)
         elif status == 503:
-            self._limit(self._key(registry, credentials, quota), headers, Unavailable(message))
+            self._limit(_key(registry, credentials, quota), wait_s, Unavailable(message))
 
     def failed(
         self, registry: str, credentials: Credentials, error: EagleError, sent_at: float
@@ -160,13 +158,12 @@ class RegistryHealth:
                 self._silent.pop(registry, None)
                 self._down.pop(registry, None)
                 self._record_failure(registry, str(error))
-            case Denied(status=status, retry_after=retry_after):
+            case Denied():
                 self.heard(registry)
                 if error.may_concern_sender:
                     self._record_unusable(registry, str(error))
-                if status == 429:
-                    key = self._key(registry, credentials, "")
-                    self._limit(key, {"Retry-After": retry_after or ""}, error)
+                if error.status == 429:
+                    self._limit(_key(registry, credentials), error.retry_after_s, error)
 
     def fell_silent(self, registry: str, reason: str) -> None:
         """Record that neither requests nor pings are answered. They are still waited for."""
@@ -243,13 +240,13 @@ class RegistryHealth:
             return _Failure(reason, now, now)
         return _Failure(reason, last.first_at, now)
 
-    def _limit(self, key: tuple[str, bytes], headers: Mapping[str, str], error: EagleError) -> None:
-        if (wait_s := retry_after_s(headers)) > 0:
+    def _limit(self, key: tuple[str, bytes], wait_s: int | None, error: EagleError) -> None:
+        if wait_s:
             self._limits.set(key, error, ttl_s=wait_s)
 
-    def _key(self, registry: str, credentials: Credentials, quota: str) -> tuple[str, bytes]:
-        identity = f"{quota} {identity_of(credentials)}".encode("utf-8", "surrogateescape")
-        return registry, hashlib.blake2b(identity, key=self._salt).digest()
+
+def _key(registry: str, credentials: Credentials, quota: str = "") -> tuple[str, bytes]:
+    return registry, salted_hash(quota, credentials=credentials)
 
 
 CHECK_REGISTRY = "correct the configuration, or check that this host reaches it (curl -v)"
@@ -326,18 +323,21 @@ def pull_remedy(error: EagleError, *, login_remedy: str) -> str:
             return remedy_for(str(error)) or CHECK_REGISTRY
 
 
-def retry_after_s(headers: Mapping[str, str]) -> float:
-    """Seconds to wait (RFC 9110 section 10.2.3). A date is relative to the response's ``Date``."""
-    value = headers.get("Retry-After", "").strip()
+def parse_retry_after(value: str, date: str = "") -> int | None:
+    """The seconds of ``Retry-After`` (RFC 9110 section 10.2.3); None if it is invalid.
+
+    A date counts from the response's ``date``, because this host's clock may differ.
+    """
+    value = value.strip()
     if value.isascii() and value.isdecimal():
-        return min(float(value[:9]), MAX_WAIT_S)
+        return min(int(value[:9]), MAX_WAIT_S)
     try:
         until = email.utils.parsedate_to_datetime(value)
-        since = email.utils.parsedate_to_datetime(headers.get("Date", ""))
+        since = email.utils.parsedate_to_datetime(date)
         wait_s = (until - since).total_seconds()
     except (ValueError, TypeError, OverflowError):
-        return 0.0
-    return min(max(wait_s, 0.0), MAX_WAIT_S)
+        return None
+    return min(max(int(wait_s), 0), MAX_WAIT_S)
 
 
 _VALUE = re.compile(r"\s*([0-9]{1,9})(?:\D.*?\bw=([0-9]{1,9}))?")

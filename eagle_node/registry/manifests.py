@@ -34,6 +34,7 @@ from eagle_node.registry.authorization import (
     ManifestQuery,
     denies_repository,
 )
+from eagle_node.registry.credentials import salted_hash
 from eagle_node.registry.documents import DocumentQuery, Revocation
 from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
@@ -325,7 +326,7 @@ class ManifestCache:
         if (found := await self._immutable(query)) is not None:
             return found
         parts = (query.registry, repository.name, query.reference, *sorted(_accepts(query)))
-        key = self.authorizations.salted(*parts, credentials=credentials).digest()
+        key = salted_hash(*parts, credentials=credentials)
         recent = self._get_recent(key, query)
         if recent is not None and (found := await self._with_body(query, recent)):
             return found

@@ -415,8 +415,8 @@ def oci_error(error: EagleError) -> tuple[int, dict[str, str], bytes]:
     }
     if isinstance(error, Denied) and error.challenge:
         headers["WWW-Authenticate"] = error.challenge
-    if isinstance(error, Denied) and error.retry_after:
-        headers["Retry-After"] = error.retry_after
+    if isinstance(error, Denied) and error.retry_after_s is not None:
+        headers["Retry-After"] = str(error.retry_after_s)
     body = {"errors": [{"code": code, "message": str(error), "detail": None}]}
     return status, headers, json.dumps(body).encode()
 

@@ -26,6 +26,7 @@ from eagle_node.common.metrics import Source
 from eagle_node.common.text import escaped, printable
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
+from eagle_node.registry.health import parse_retry_after
 from eagle_node.registry.transport import Reply
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
@@ -187,13 +188,14 @@ def error_for_status(
         status=status,
         code=code or fallback,
         challenge=challenge if status == 401 else None,
-        retry_after=_retry_after(headers) if status == 429 else None,
+        retry_after_s=_retry_after_s(headers) if status == 429 else None,
     )
 
 
-def _retry_after(headers: Mapping[str, str]) -> str | None:
+def _retry_after_s(headers: Mapping[str, str]) -> int | None:
     reset = _RESET.search(headers.get("RateLimit", ""))
-    return headers.get("Retry-After") or (reset[1] if reset else None)
+    value = headers.get("Retry-After") or (reset[1] if reset else "")
+    return parse_retry_after(value, headers.get("Date", ""))
 
 
 def is_from_registry(headers: Mapping[str, str], body: bytes) -> bool:

@@ -57,7 +57,7 @@ from eagle_node.registry.authenticator import parse_challenge, parse_token
 from eagle_node.registry.credentials import ANONYMOUS, parse_docker_config, parse_helper_reply
 from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.endpoints import with_mirror_links
-from eagle_node.registry.health import PullLimits, retry_after_s
+from eagle_node.registry.health import PullLimits, parse_retry_after
 from eagle_node.registry.redirects import next_url
 from eagle_node.registry.responses import RequestedRange
 from eagle_node.registry.transport import end_to_end
@@ -198,7 +198,9 @@ _HEADERS: Mapping[str, Parser] = {
         refuses=(Unsatisfiable, TooManyRanges),
     ),
     "retry-after": _text(
-        lambda text: retry_after_s({"Retry-After": text}), "120", "Mon, 21 Dec 2026 08:00:00 GMT"
+        lambda text: parse_retry_after(text, "Mon, 21 Dec 2026 07:59:00 GMT"),
+        "120",
+        "Mon, 21 Dec 2026 08:00:00 GMT",
     ),
     "redirect": _text(lambda text: next_url([_BASE], text), "https://storage.test/a?sig=%2F"),
     "accept": _text(choose_format, "application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.1"),

@@ -41,8 +41,8 @@ SMALL = DATA[: 3 * MIB]
 BROKEN = Unavailable("the connection broke")
 
 
-def limited(retry_after: str | None) -> Denied:
-    return Denied("slow down", status=429, code="TOOMANYREQUESTS", retry_after=retry_after)
+def limited(retry_after_s: int | None) -> Denied:
+    return Denied("slow down", status=429, code="TOOMANYREQUESTS", retry_after_s=retry_after_s)
 
 
 def breaking(
@@ -70,7 +70,7 @@ async def test_a_whole_blob_takes_one_request_without_a_range(node: LocalNode, s
     assert node.origins.checked == []
 
 
-@pytest.mark.parametrize(("error", "attempts"), [(BROKEN, 2), (refusal(), 1), (limited("1"), 1)])
+@pytest.mark.parametrize(("error", "attempts"), [(BROKEN, 2), (refusal(), 1), (limited(1), 1)])
 async def test_a_source_that_never_responds_is_retried_once_and_a_denial_never(
     node: LocalNode, error: EagleError, attempts: int
 ) -> None:
@@ -219,13 +219,13 @@ async def test_a_resume_skips_known_bytes_if_the_server_ignores_the_range(node: 
     assert len(source.opened) == 2
 
 
-@pytest.mark.parametrize(("retry_after", "waits"), [("1", True), ("60", False), (None, False)])
+@pytest.mark.parametrize(("retry_after_s", "waits"), [(1, True), (60, False), (None, False)])
 async def test_a_short_rate_limit_in_the_middle_is_waited_for(
-    node: LocalNode, retry_after: str | None, waits: bool
+    node: LocalNode, retry_after_s: int | None, waits: bool
 ) -> None:
     """A second of delay is better for the client than an aborted body."""
     source = breaking(node, SMALL, {0: MIB})
-    source.refusals = {1: limited(retry_after)}
+    source.refusals = {1: limited(retry_after_s)}
     with nullcontext() if waits else pytest.raises(Denied, match="slow down"):
         await node.read(blob_of(SMALL))
     assert len(source.opened) == (3 if waits else 2)

@@ -143,7 +143,16 @@ async def test_a_4xx_is_a_denial_with_its_headers(servers: Servers, status: int,
             await attempt(client)
         assert (caught.value.status, caught.value.code) == (status, code)
         assert caught.value.challenge == ('Digest realm="r"' if status == 401 else None)
-        assert caught.value.retry_after == ("30" if status == 429 else None)
+        assert caught.value.retry_after_s == (30 if status == 429 else None)
+
+
+async def test_a_wait_until_a_date_counts_from_the_registrys_clock(servers: Servers) -> None:
+    headers = {"Date": "Sat, 21 Nov 2026 10:00:00 GMT"}
+    headers["Retry-After"] = "Sat, 21 Nov 2026 10:00:05 GMT"
+    _, client = await servers.connect(respond(429, headers))
+    with pytest.raises(Denied) as caught:
+        await read(client)
+    assert caught.value.retry_after_s == 5
 
 
 async def test_the_size_of_a_chunked_body_comes_from_a_head(servers: Servers) -> None:

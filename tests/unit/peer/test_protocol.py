@@ -35,6 +35,7 @@ from eagle_node.peer.protocol import (
     decode_reply,
     encode_reply,
 )
+from eagle_node.registry.health import MAX_WAIT_S
 from eagle_node.registry.names import BadName
 from tests.fuzz.examples import changed, examples
 from tests.unit.peer.examples import BLOB, FETCH
@@ -47,10 +48,11 @@ REPLIES = [
 u64 = st.integers(0, 2**64 - 1)
 texts = st.text(st.characters(categories=["L", "N"]), min_size=1, max_size=200)
 headers = st.none() | texts
+waits = st.none() | st.integers(0, MAX_WAIT_S)
 statuses = st.integers(400, 599)
 KEPT = (BadDigest, NoResponse, Unavailable, Unverifiable, DigestMismatch)
 errors = st.one_of(
-    st.builds(Denied, texts, status=statuses, code=texts, challenge=headers, retry_after=headers),
+    st.builds(Denied, texts, status=statuses, code=texts, challenge=headers, retry_after_s=waits),
     *(st.builds(kind, texts) for kind in KEPT),
 )
 

@@ -293,7 +293,7 @@ async def test_a_disconnect_cancels_the_open_and_is_not_a_server_error(proxy: Ru
     [
         (Denied("who?", status=401, code="UNAUTHORIZED", challenge="Bearer"), 401, "UNAUTHORIZED"),
         (Denied("gone", status=404, code="BLOB_UNKNOWN"), 404, "BLOB_UNKNOWN"),
-        (Denied("no", status=429, code="TOOMANYREQUESTS", retry_after="7"), 429, "TOOMANYREQUESTS"),
+        (Denied("no", status=429, code="TOOMANYREQUESTS", retry_after_s=7), 429, "TOOMANYREQUESTS"),
         (Unavailable("down"), 502, "UNAVAILABLE"),
         (DigestMismatch("bad"), 502, "DIGEST_INVALID"),
         (BadName("bad"), 400, "NAME_INVALID"),
@@ -307,7 +307,7 @@ async def test_errors_before_the_first_byte_are_oci_errors(
     answer = await proxy.get(PATH)
     assert oci_error(answer) == (status, code)
     assert answer.headers.get("WWW-Authenticate") == vars(error).get("challenge")
-    assert answer.headers.get("Retry-After") == vars(error).get("retry_after")
+    assert answer.headers.get("Retry-After") == ("7" if status == 429 else None)
     assert (await proxy.get(PATH, "HEAD")).status == status
 
 

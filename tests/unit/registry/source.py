@@ -27,7 +27,7 @@ CONFIG = Config(authorization_ttl=300.0, denial_ttl=10.0, stale_if_error=3600.0)
 
 
 def denied(status: int) -> Denied:
-    return Denied(f"answered {status}", status=status, code="X", challenge="Basic", retry_after="1")
+    return Denied(f"answered {status}", status=status, code="X", challenge="Basic", retry_after_s=1)
 
 
 async def outcome(result: Awaitable[BlobPermission | Manifest]) -> str | int:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,6 +27,7 @@ from eagle_node.registry.credentials import (
 )
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import BlobPermission
+from tests.support import ROOT
 from tests.unit.registry.source import ALICE, BOB, CONFIG, DOWN, Source, denied, outcome
 
 BLOB = BlobRef(Repository("r.test", "team/app"), digest_of(b"blob"))
@@ -193,11 +196,16 @@ def test_a_revoked_permission_does_not_return_when_its_denial_is_evicted() -> No
     assert cache.get(BLOB, ALICE) is not None
 
 
+def key_of_token() -> bytes:
+    return AuthorizationCache(Source(), CONFIG).key(BLOB, TOKEN)
+
+
 def test_keys_are_salted() -> None:
     """A memory dump cannot be compared with known tokens."""
-    one, other = (AuthorizationCache(Source(), CONFIG).key(BLOB, TOKEN) for _ in range(2))
-    assert one != other
-    assert one.find(b"Bearer") == -1
+    program = f"from {__name__} import key_of_token; print(key_of_token().hex())"
+    of_other_process = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True)
+    assert bytes.fromhex(of_other_process) != key_of_token()
+    assert b"Bearer" not in key_of_token()
 
 
 def stored(size: int | None, age_s: float = 0.0) -> BlobPermission:

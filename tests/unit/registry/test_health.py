@@ -17,7 +17,7 @@ from eagle_node.registry.health import (
     PullLimits,
     RegistryFailure,
     RegistryHealth,
-    retry_after_s,
+    parse_retry_after,
 )
 from tests.unit.registry.source import ALICE, BOB
 
@@ -59,7 +59,7 @@ def test_retry_after_blocks_requests_and_reports_the_remaining_time(health: Heal
     health.now += 29.5
     with pytest.raises(Denied, match=r"r\.test answered 429; next attempt in 1 s") as caught:
         health.admit(NAME, ALICE)
-    assert (caught.value.status, caught.value.retry_after) == (429, "1")
+    assert (caught.value.status, caught.value.retry_after_s) == (429, 1)
     health.now += 0.5
     assert health.admits()
 
@@ -75,7 +75,7 @@ def test_a_rate_limit_applies_to_one_credential_at_one_registry(
 
 
 def test_a_rate_limit_of_the_token_service_blocks_the_registry(health: Health) -> None:
-    health.failed(NAME, ALICE, Denied("", status=429, code="X", retry_after="7"), health.now)
+    health.failed(NAME, ALICE, Denied("", status=429, code="X", retry_after_s=7), health.now)
     assert not health.admits()
     health.now += 7
     assert health.admits()
@@ -84,21 +84,21 @@ def test_a_rate_limit_of_the_token_service_blocks_the_registry(health: Health) -
 @pytest.mark.parametrize(
     ("value", "date", "wait_s"),
     [
-        ("0", "", 0.0),
-        ("120", "", 120.0),
+        ("0", "", 0),
+        ("120", "", 120),
         ("99999999999", "", MAX_WAIT_S),
-        ("-5", "", 0.0),
-        ("soon", "", 0.0),
-        ("", "", 0.0),
-        ("Sat, 21 Nov 2026 10:00:30 GMT", "Sat, 21 Nov 2026 10:00:00 GMT", 30.0),
-        ("Sat, 21 Nov 2026 10:00:00 GMT", "Sat, 21 Nov 2026 10:00:30 GMT", 0.0),
-        ("Sat, 21 Nov 2026 10:00:00 GMT", "", 0.0),
-        ("Sat, 21 Nov 2026 10:00:00 GMT", "Sat, 21 Nov 2026 10:00:00 -0000", 0.0),
+        ("-5", "", None),
+        ("soon", "", None),
+        ("", "", None),
+        ("Sat, 21 Nov 2026 10:00:30 GMT", "Sat, 21 Nov 2026 10:00:00 GMT", 30),
+        ("Sat, 21 Nov 2026 10:00:00 GMT", "Sat, 21 Nov 2026 10:00:30 GMT", 0),
+        ("Sat, 21 Nov 2026 10:00:00 GMT", "", None),
+        ("Sat, 21 Nov 2026 10:00:00 GMT", "Sat, 21 Nov 2026 10:00:00 -0000", None),
     ],
 )
-def test_both_forms_of_retry_after_are_read(value: str, date: str, wait_s: float) -> None:
+def test_both_forms_of_retry_after_are_read(value: str, date: str, wait_s: int | None) -> None:
     """RFC 9110 10.2.3; a date by the clock of the server that wrote it."""
-    assert retry_after_s({"Retry-After": value, "Date": date}) == wait_s
+    assert parse_retry_after(value, date) == wait_s
 
 
 @pytest.mark.parametrize("status", [200, 401, 404, 429, 500, 503])

@@ -274,6 +274,6 @@ def test_each_error_has_its_status_and_code(error: EagleError, status: int, code
 
 
 def test_a_denial_has_the_challenge_and_retry_after_headers() -> None:
-    error = Denied("x", status=401, code="UNAUTHORIZED", challenge="Basic", retry_after="7")
+    error = Denied("x", status=401, code="UNAUTHORIZED", challenge="Basic", retry_after_s=7)
     _, headers, _ = oci_error(error)
     assert (headers["WWW-Authenticate"], headers["Retry-After"]) == ("Basic", "7")
