@@ -4,6 +4,8 @@
 ``arguments``       the parsers, ``completion`` and ``man``; ``help_texts`` has descriptions
 ``reference``       generates docs/commands.md
 ``join``            ``init`` and ``join``; ``service`` starts the packaged service
+``leave``           ``leave`` and ``uninstall``
+``settings``        ``config``; ``config_files`` and ``cluster_settings`` write for all commands
 ``run``             ``run``; signals, log format
 ``systemd``         readiness, watchdog, and the proxy's socket across restarts
 ``status``          ``status`` and ``tui``; ``screens`` renders ``status``

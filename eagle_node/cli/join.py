@@ -22,16 +22,11 @@ from eagle_node.api.schema import Status
 from eagle_node.app.identity import RoleNames, advertised_host, forget_membership, stored_node_id
 from eagle_node.cli import service
 from eagle_node.cli.arguments import given_options
+from eagle_node.cli.cluster_settings import change_shared, require_member
+from eagle_node.cli.config_files import INIT_FILE, ConfigFiles, write_error
 from eagle_node.cli.mirror import RuntimeSetUp, installed_set_up, prepare_set_up, set_up
 from eagle_node.cli.node_api import own_client, running_node
 from eagle_node.cli.output import Exit, print_json
-from eagle_node.cli.settings import (
-    INIT_FILE,
-    ConfigFiles,
-    change_shared,
-    require_member,
-    write_error,
-)
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.files import exists, write_atomically
 from eagle_node.common.net import Address, parse_address, parse_ip

@@ -18,12 +18,12 @@ from eagle_node.api.schema import MemberStatus, Status
 from eagle_node.app.identity import forget_membership, stored_node_id
 from eagle_node.cache.files import delete_cache
 from eagle_node.cli import service
+from eagle_node.cli.config_files import INIT_FILE, SET_FILE, ConfigFiles, write_error
 from eagle_node.cli.join import KEY_FILE
 from eagle_node.cli.mirror import take_back, uses_node
 from eagle_node.cli.node_api import own_client, running_node, signal_node
 from eagle_node.cli.output import Exit
 from eagle_node.cli.rotate import record_removal
-from eagle_node.cli.settings import INIT_FILE, SET_FILE, ConfigFiles, write_error
 from eagle_node.common.errors import EagleError, Unavailable, UsageError
 from eagle_node.common.files import exists, is_directory, partial_file
 from eagle_node.config.config import Config

@@ -18,10 +18,10 @@ from aiohttp import ClientError, ClientSession, TCPConnector
 from msgspec import Struct
 
 from eagle_node.app.identity import stored_node_id
+from eagle_node.cli.cluster_settings import change_shared, require_member, until_shared
 from eagle_node.cli.node_api import local_address, own_client, own_config, running_node
 from eagle_node.cli.output import Exit, print_json
 from eagle_node.cli.run import until_signal
-from eagle_node.cli.settings import change_shared, require_member, until_shared
 from eagle_node.common import json
 from eagle_node.common.errors import EagleError, NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, new_session, read_body

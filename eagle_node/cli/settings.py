@@ -4,196 +4,54 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import errno
 import os
 import signal
 import sys
-import time
 import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
 
-from eagle_node.api.schema import SHARED_SETTINGS, Status
-from eagle_node.app.reload import REBUILT, RELOADABLE, check_usable, differences, is_removed
+from eagle_node.app.reload import REBUILT, RELOADABLE, check_usable, differences
 from eagle_node.cli import service
+from eagle_node.cli.cluster_settings import change_shared, require_member
+from eagle_node.cli.config_files import SET_FILE, ConfigFiles, masked
 from eagle_node.cli.mirror import print_moved_proxy
 from eagle_node.cli.node_api import own_client, running_node, signal_node
 from eagle_node.cli.output import print_json
 from eagle_node.cluster.virtual_ip import find_interface
-from eagle_node.common.errors import EagleError, StartError, Unavailable, UsageError
-from eagle_node.common.files import exists, is_directory, lock_file, write_atomically
-from eagle_node.common.text import format_size, value_without_secrets, without_secrets
+from eagle_node.common.errors import StartError, Unavailable, UsageError
+from eagle_node.common.text import format_size
 from eagle_node.config.config import OPTIONS, Config, Option
-from eagle_node.config.edit import toml_value, with_options
+from eagle_node.config.edit import toml_value
 from eagle_node.config.load import (
     CLUSTER,
-    DROP_INS,
-    FILE_VARIABLE,
     SERVICE_FILE,
     TABLE_OPTIONS,
     Layer,
     deciding_layers,
-    load,
     parse_toml,
     parse_value,
     read_file,
-    read_layers,
     with_full_paths,
 )
 from eagle_node.config.shared import (
     FILE_NAME,
     SharedSettings,
     certificate_name,
-    read_settings,
     tables_in,
-    write_settings,
 )
 from eagle_node.config.values import PATH, did_you_mean
 from eagle_node.security.cluster_key import SERVICE_USER, load_key_file
 from eagle_node.security.trust import GET_A_KEY
 
-INIT_FILE = "10-init.toml"
-SET_FILE = "90-config-set.toml"
-_HEADS = {
-    INIT_FILE: "# Written by eagle-node init and eagle-node join.\n",
-    SET_FILE: "# Written by eagle-node config set. You may edit it, too.\n",
-}
 _NEEDS_ROOT = "The settings of the cluster are not shown: that needs root (sudo)."
-_SHARE_S = 30.0
-"""Time for the node to exchange the settings with its cluster. It covers an election."""
-_POLL_S = 0.2
 _SWITCH_KEYS = ("plain-http-storage",)
 _LIST_KEYS = ("include", "exclude", "mirror", "docker-config")
-
-
-class ConfigFiles:
-    """A configuration file with its drop-ins, and changes that are not written yet.
-
-    Methods raise `UsageError`. The service does not see this shell's variables, so they do not
-    count.
-    """
-
-    def __init__(self, given: str | None) -> None:
-        self.path = Path(given or os.environ.get(FILE_VARIABLE) or SERVICE_FILE)
-        self.shared: SharedSettings | None = None
-        """Stands in for the node's copy of the cluster's settings."""
-        self._options: dict[str, dict[str, object]] = {}
-        """What `plan` was given for each drop-in."""
-        self._planned: dict[Path, str] = {}
-        """The texts that differ from those on the disk."""
-        self._update_planned()
-
-    @property
-    def has_changes(self) -> bool:
-        """Whether `write` has something to do."""
-        return bool(self._planned)
-
-    @property
-    def is_of_service(self) -> bool:
-        """Whether systemd runs the node with these files."""
-        return self.path == SERVICE_FILE and service.has_service()
-
-    def load(self, flags: Mapping[str, Sequence[str]] | None = None) -> Config:
-        """The configuration with the planned changes."""
-        return load(flags or {}, **self._sources())
-
-    def layers(self) -> list[Layer]:
-        """The sources of that configuration, the weakest first."""
-        return read_layers({}, **self._sources())
-
-    def drop_in(self, name: str) -> Path:
-        """The path of a drop-in."""
-        return self.path.parent / DROP_INS / name
-
-    def options_in(self, name: str) -> dict[str, Any]:
-        """What a drop-in sets, as TOML values."""
-        try:
-            return tomllib.loads(self._text(name))
-        except tomllib.TOMLDecodeError as error:
-            raise UsageError(f"{self.drop_in(name)}: not TOML: {error}") from None
-
-    def plan(self, name: str, options: Mapping[str, object]) -> None:
-        """Give a drop-in these options. None removes one."""
-        self._options.setdefault(name, {}).update(options)
-        self._update_planned()
-
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Take turns with other commands that change the files. Ask the user before this."""
-        with suppress(OSError):  # `write` reports it, if there is something to write
-            _make_directory(self.path.parent)
-        with lock_file(self.path.parent / f".{DROP_INS}.lock"):
-            yield
-
-    def write(self) -> None:
-        """Write the planned options while `locked`. What others have changed since `plan` stays.
-
-        A file with a password is closed to other users.
-        """
-        self._update_planned()
-        for path, text in self._planned.items():
-            is_new = not exists(path)
-            is_secret = _has_secrets(text)
-            template = None if is_new or is_secret else path
-            try:
-                _make_directory(path.parent)
-                mode = 0o640 if is_secret else 0o644
-                content = text.encode()
-                write_atomically(
-                    path.resolve(), content, mode=mode, template=template, is_durable=True
-                )
-                if is_secret:
-                    service.let_service_read(path)
-            except OSError as error:
-                raise write_error(error) from error
-            print(f"{path}: {'created' if is_new else 'changed'}")
-        self._options = {}
-        self._planned = {}
-
-    def _update_planned(self) -> None:
-        self._planned = {}
-        if not os.path.lexists(self.path):
-            self._planned[self.path] = f"# The files in {DROP_INS} override this one.\n"
-        for name, options in self._options.items():
-            self.options_in(name)  # names a file that is not TOML
-            old = self._text(name)
-            if (new := with_options(old, options)) != old:
-                self._planned[self.drop_in(name)] = new
-
-    def _text(self, name: str) -> str:
-        path = self.drop_in(name)
-        if path in self._planned:
-            return self._planned[path]
-        return read_file(path) if os.path.lexists(path) else _HEADS[name]
-
-    def _sources(self) -> dict[str, Any]:
-        environment = {"XDG_DATA_HOME": os.environ.get("XDG_DATA_HOME", "")}
-        return {
-            "file": str(self.path),
-            "environment": environment,
-            "texts": self._planned,
-            "shared": self.shared,
-        }
-
-
-def _make_directory(path: Path) -> None:
-    if not is_directory(path):
-        path.mkdir(parents=True, exist_ok=True)
-        path.chmod(0o755)  # whatever the umask: the service must read it
-
-
-def write_error(
-    error: OSError, *, otherwise: str = "name another place with --config FILE"
-) -> UsageError:
-    """A failed write of the node's files, with the way out, and what to do ``otherwise``."""
-    remedies = {errno.EROFS: "make it writable", errno.ENOSPC: "make room there"}
-    remedy = remedies.get(error.errno or 0, "run this as root")
-    return UsageError(f"cannot write {error.filename}: {error.strerror}; {remedy}, or {otherwise}")
 
 
 def config(arguments: argparse.Namespace) -> None:
@@ -277,7 +135,7 @@ def _shown(option: Option, layers: Sequence[Layer]) -> _Shown:
         value = _merged_entries(name, deciding)
     others = [each for each in layers if name in each.values and each not in deciding]
     return _Shown(
-        _masked(value, name),
+        masked(value, name),
         [each.place_of(name) for each in deciding],
         [each.place_of(name) for each in others],
     )
@@ -292,24 +150,6 @@ def _merged_entries(name: str, layers: Sequence[Layer]) -> list[Any]:
             entries = [earlier.get(_name_of(each), {}) | each for each in entries]
         merged = [*_without(merged, list(map(_name_of, entries))), *entries]
     return merged
-
-
-def _masked(value: Any, key: str = "") -> Any:
-    """A proxy's URL may lack its scheme, and have a token as the user: ``TOKEN@host``."""
-    if isinstance(value, dict):
-        return {name: _masked(each, name) for name, each in value.items()}
-    if isinstance(value, list):
-        return list(map(_masked, value))
-    if not isinstance(value, str):
-        return value
-    scheme = "http://" if key.endswith("proxy") and "://" not in value else ""
-    return value_without_secrets(scheme + value).removeprefix(scheme)
-
-
-def _has_secrets(toml: str) -> bool:
-    """Whether a value or a comment has a password."""
-    values = tomllib.loads(toml)
-    return values != _masked(values) or toml != without_secrets(toml)
 
 
 def _check(files: ConfigFiles) -> None:
@@ -419,15 +259,6 @@ async def _require_room_for_pins(loaded: Config) -> None:
             )
 
 
-def require_member(config: Config) -> None:
-    """Raise `UsageError` if the cluster has removed this host."""
-    if is_removed(config):
-        raise UsageError(
-            "this host was removed from its cluster; join again with a line of eagle-node token, "
-            "or end that first: eagle-node leave"
-        )
-
-
 def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     loaded = files.load()
     if loaded.cluster_key_file is None:
@@ -459,65 +290,6 @@ def _set_for_cluster(arguments: argparse.Namespace, files: ConfigFiles) -> None:
     _print_result(files, changes, CLUSTER, has_changed=has_changed)
     if has_changed:
         print("each member applies this by itself; hosts that join later get it too")
-
-
-async def change_shared(loaded: Config, change: Callable[[SharedSettings], SharedSettings]) -> bool:
-    """Change the cluster's settings through this host's copy; returns whether they differ.
-
-    If the node runs as a member, it waits until the cluster has them. Raises `Unavailable` if that
-    fails, and `UsageError` if the copy cannot be written.
-
-    Of several changes at once, one succeeds in each round. The others are made again on top of it,
-    so ``change`` must be idempotent.
-    """
-    data_dir = loaded.data_dir
-    is_member = loaded.in_cluster and running_node(data_dir) is not None
-    old = await until_shared(loaded) if is_member else read_settings(data_dir)
-    if old is None:
-        raise Unavailable(
-            "this host's node has not got the cluster's settings, so nothing was changed; "
-            "eagle-node status says why"
-        )
-    has_changed = False
-    while (new := change(old)) != old:
-        has_changed = True
-        try:
-            write_settings(data_dir, new)
-        except OSError as error:
-            raise write_error(error, otherwise="use another host of the cluster") from error
-        old = await until_shared(loaded) if is_member else read_settings(data_dir)
-        if old is None:
-            raise Unavailable(
-                "the cluster has not confirmed the change; eagle-node status says why. The node "
-                "keeps trying, but a change on another host replaces this one: run this again later"
-            )
-        if old.revision == new.revision:
-            break
-    return has_changed
-
-
-async def until_shared(loaded: Config) -> SharedSettings | None:
-    """This host's copy, once it is the cluster's revision; None after `_SHARE_S`."""
-    deadline = time.monotonic() + _SHARE_S
-    while time.monotonic() < deadline:
-        with suppress(EagleError):
-            async with own_client(loaded) as api:
-                status = await api.status()
-            own = read_settings(loaded.data_dir)
-            if _has_shared(status, own):
-                return own
-        await asyncio.sleep(_POLL_S)
-    return None
-
-
-def _has_shared(status: Status, own: SharedSettings) -> bool:
-    """A node that was started without the key, or was removed, exchanges no settings."""
-    is_alone = status.node.id in own.removed and len(status.cluster.members) == 1
-    if is_alone or not status.node.key_id:
-        return True
-    revisions = [each.value for each in status.cluster.settings if each.key == SHARED_SETTINGS]
-    is_ready = not any(each.level == "error" for each in status.problems)
-    return is_ready and revisions == ([own.revision] if own.version else [])
 
 
 def _changes(
@@ -670,7 +442,7 @@ def _print_result(
     layers = files.layers()
     for name, value in changes.items():
         if has_changed:
-            shown = "is not set" if value is None else f"= {toml_value(_masked(value, name))}"
+            shown = "is not set" if value is None else f"= {toml_value(masked(value, name))}"
             print(f"{name} {shown}{' for all hosts' if source == CLUSTER else ''}")
         deciding = deciding_layers(layers, name)
         is_merged = value is not None and name in TABLE_OPTIONS

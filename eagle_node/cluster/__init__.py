@@ -13,6 +13,7 @@
 ``raft``        the leases of roles
 ``etcd``        the same, kept in etcd instead (``--lease-store``)
 ``lease_store`` the interface of both, and the plan that assigns leases
+``roles``       the holders of the roles, from members and leases
 ``fitness``     what keeps a node from a role; longer timeouts on hosts that are short of CPU
 ``virtual_ip``  puts the virtual IP on an interface, ``arp`` announces it
 

@@ -16,7 +16,8 @@ from eagle_node.registry.endpoints import has_client_certificate
 from eagle_node.tracker.messages import NodeInfo, TrackerAddress
 
 if TYPE_CHECKING:
-    from eagle_node.cluster.cluster import Cluster, RoleHolders
+    from eagle_node.cluster.cluster import Cluster
+    from eagle_node.cluster.roles import RoleHolders
 
 _FALLBACK_SEEDERS = 2
 MAX_ORIGINS = 256

@@ -123,7 +123,7 @@ class Zones(Struct, frozen=True):
 
 
 def _seeders_of(able: Sequence[Member], elected: Set[Address], cluster: str) -> ZoneSeeders:
-    """The stand-ins are those that `role_holders` chooses in a cluster of only this zone."""
+    """The stand-ins are ranked like the fallback holders of a role, but unfit nodes come last."""
     ranked = rendezvous(cluster, able, name=lambda each: each.node_id)
     ranked.sort(key=lambda each: not _UNFIT.isdisjoint(each.meta.lasting_impairments))
     return ZoneSeeders(

@@ -20,8 +20,8 @@ import aiohttp
 import pytest
 
 from eagle_node.api.client import ApiClient, ApiRefused
+from eagle_node.cli.config_files import SET_FILE, ConfigFiles
 from eagle_node.cli.rotate import record_removal
-from eagle_node.cli.settings import SET_FILE, ConfigFiles
 from eagle_node.cluster.raft.timing import RaftTiming
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.files import partial_file

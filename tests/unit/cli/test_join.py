@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from eagle_node.cli.config_files import INIT_FILE, ConfigFiles
 from eagle_node.cli.join import KEY_FILE
 from eagle_node.cli.main import main
-from eagle_node.cli.settings import INIT_FILE, ConfigFiles
 from eagle_node.security.cluster_key import format_keys, load_key_file, new_key
 from tests.support import write
 from tests.support.waiting import until

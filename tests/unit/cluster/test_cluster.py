@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from eagle_node.cluster.cluster import (
+from eagle_node.cluster.cluster import why_alone
+from eagle_node.cluster.raft.messages import LeaseRecord
+from eagle_node.cluster.roles import (
     RoleHolders,
     candidate_of,
     node_metadata,
     role_holders,
-    why_alone,
 )
-from eagle_node.cluster.raft.messages import LeaseRecord
 from eagle_node.cluster.swim.messages import Member, NodeMetadata, RawId
 from eagle_node.cluster.swim.service import JoinFailure
 from eagle_node.common.net import Address

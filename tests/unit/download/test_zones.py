@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from eagle_node.cluster.cluster import role_holders
+from eagle_node.cluster.roles import role_holders
 from eagle_node.cluster.swim.messages import Member, NodeMetadata, RawId
 from eagle_node.common.net import Address
 from eagle_node.common.wire import FIRST, SPOKEN, Versions
