@@ -29,7 +29,8 @@ from eagle_node.api.server import (
 )
 from eagle_node.app.control import NodeControl
 from eagle_node.app.imports import take_upload
-from eagle_node.app.parts import Parts, retry_write
+from eagle_node.app.listeners import retry_write
+from eagle_node.app.parts import Parts
 from eagle_node.app.shared_settings import SettingsSync
 from eagle_node.catalog.messages import UPLOAD_PATH
 from eagle_node.catalog.service import ImportService
@@ -81,9 +82,9 @@ async def start_api(
 
     await serve(parts, build(_port_policy(parts)), "api")
     for_owner = build(AccessPolicy(anonymous=Access.FULL, is_socket=True))
-    if parts.api_socket is not None:
-        await _serve_at(parts, for_owner, parts.api_socket, "api socket")
-    elif parts.api_socket_needs_room:
+    if parts.listeners.api_socket is not None:
+        await _serve_at(parts, for_owner, parts.listeners.api_socket, "api socket")
+    elif parts.listeners.api_socket_needs_room:
         parts.work["api socket"] = partial(_serve_socket_later, parts, for_owner)
     if config.metrics_listen is not None:
         await serve(parts, build_metrics_api(control, parts.metrics), "metrics")
@@ -95,7 +96,7 @@ async def _serve_socket_later(parts: Parts, app: web.Application) -> None:
     text = f"the disk has no room for {path}, so commands do not recognise root"
     problems = [warning("disk", text, "make room on that disk (df -h, df -i)")]
     parts.problem_checks.append(lambda: problems)
-    listener = await retry_write(parts.open_api_socket)
+    listener = await retry_write(parts.listeners.open_api_socket)
     await _serve_at(parts, app, listener, "api socket")
     problems.clear()
     log.info("listening at %s", path)
@@ -137,7 +138,7 @@ async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatServic
 
 async def serve(parts: Parts, app: web.Application, port: str) -> None:
     """Serve ``app`` at the port of this name until the node stops, with bounded connections."""
-    await _serve_at(parts, app, parts.listeners[port], port)
+    await _serve_at(parts, app, parts.listeners.sockets[port], port)
 
 
 async def _serve_at(parts: Parts, app: web.Application, listener: socket.socket, name: str) -> None:
@@ -273,7 +274,7 @@ def _own_authorization(parts: Parts) -> Mapping[str, str]:
 
 def _own_api(parts: Parts) -> str:
     """The local URL of this node's control API."""
-    host = bound_address(parts.listeners["api"]).host
+    host = bound_address(parts.listeners.sockets["api"]).host
     local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
     return f"http://{Address(local, parts.ports['api'])}"
 

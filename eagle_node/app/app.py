@@ -29,7 +29,8 @@ from eagle_node.app.health import NetworkMonitor, watch_fitness
 from eagle_node.app.identity import ON_PEER_PORT, follow_address, hold_data_dir
 from eagle_node.app.imports import start_imports
 from eagle_node.app.keys import KeyService
-from eagle_node.app.parts import Parts, retry_write
+from eagle_node.app.listeners import retry_write
+from eagle_node.app.parts import Parts
 from eagle_node.app.problems import check_roles
 from eagle_node.app.reload import (
     ConfigLoader,
@@ -143,7 +144,7 @@ async def run_node(
                     config = former
                     former = None
                 else:
-                    ready(reloader, parts.listeners)
+                    ready(reloader, parts.listeners.sockets)
                     stack.enter_context(_short_collections())  # the former node is garbage now
                     if is_rebuilt:  # a SIGHUP may have reached the former node after its end
                         parts.work["reload"] = reloader.follow
@@ -198,7 +199,11 @@ def _kept_listeners(parts: Parts, config: Config) -> dict[str, socket.socket]:
         "models": old.models_listen != config.models_listen,
         "metrics": old.metrics_listen != config.metrics_listen,
     }
-    return {name: each.dup() for name, each in parts.listeners.items() if not has_moved.get(name)}
+    return {
+        name: each.dup()
+        for name, each in parts.listeners.sockets.items()
+        if not has_moved.get(name)
+    }
 
 
 async def _work(parts: Parts, *ends: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -479,7 +484,7 @@ async def start_proxy(
     proxy = await parts.open(
         Proxy(
             parts.config,
-            parts.listeners["proxy"],
+            parts.listeners.sockets["proxy"],
             blobs=BlobHandler(
                 parts.manager, parts.authorizations, parts.metrics, pulls, prefetch.blob_requested
             ),
@@ -491,8 +496,8 @@ async def start_proxy(
             registry_client=parts.registry,
             targets=parts.targets,
             tracer=parts.tracer,
-            models_listener=parts.listeners.get("models"),
-            mirror_listener=parts.listeners.get("mirror"),
+            models_listener=parts.listeners.sockets.get("models"),
+            mirror_listener=parts.listeners.sockets.get("mirror"),
         )
     )
     parts.idle_checks.append(proxy.is_idle)

@@ -102,7 +102,7 @@ class NodeControl:
             failed_pulls=reports.failed,
             trust=parts.trust,
             key_file=parts.key_file,
-            listeners=parts.listeners,
+            listeners=parts.listeners.sockets,
             configuration=lambda: chain(reloader.problems(), shared.problems() if shared else ()),
             clones=clones.problems,
             incompatible=(parts.seeder_client.incompatible, parts.tracker.incompatible),

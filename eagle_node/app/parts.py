@@ -1,9 +1,8 @@
-"""The lower layers of a node: ports, cache, registry clients and downloads."""
+"""The lower layers of a node: cache, registry clients and downloads."""
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import secrets
 import socket
@@ -17,28 +16,24 @@ from aiohttp import ClientSession
 
 from eagle_node import build_version
 from eagle_node.api.events import EventLog, log_events
-from eagle_node.api.routes import SOCKET_FILE
-from eagle_node.app.identity import LATE_LISTENERS, PORT_NAMES, RoleNames, advertised_host, node_id
+from eagle_node.app.identity import RoleNames, advertised_host, node_id
 from eagle_node.app.images import KnownImages, SavedState
+from eagle_node.app.listeners import Listeners
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.space import WATCH_S
 from eagle_node.catalog.answers import CatalogAnswers, CatalogIndex, ImportedUpstream
 from eagle_node.catalog.catalog import Catalog
 from eagle_node.catalog.exchange import Members, Node
 from eagle_node.catalog.replicas import ReplicaFinder, tell_cache
-from eagle_node.common import ticks
 from eagle_node.common.dial import DialPolicy
-from eagle_node.common.errors import Denied, EagleError, Finding, StartError, UsageError, warning
-from eagle_node.common.listener import PeerListener
-from eagle_node.common.local_sockets import listen_unix
+from eagle_node.common.errors import Denied, EagleError, Finding, UsageError
 from eagle_node.common.metrics import Metrics
-from eagle_node.common.net import Address, bound_address, listen_tcp, new_session
+from eagle_node.common.net import Address, new_session
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.values import Digest, NodeId
 from eagle_node.common.wire import FIRST
 from eagle_node.config.config import Config
 from eagle_node.config.shared import note_former_key
-from eagle_node.config.values import MIRROR_ADDRESS, Role
+from eagle_node.config.values import Role
 from eagle_node.download.announcer import Announcer
 from eagle_node.download.blob_store import BlobStore
 from eagle_node.download.downloads import Downloads
@@ -103,10 +98,8 @@ class Parts:
         """Tasks that run as long as the node, by name."""
         self.metrics = Metrics()
         self.events = EventLog()
-        self.ports = dict.fromkeys(PORT_NAMES, 0)
-        """0: not listening."""
-        self.listeners = {name: stack.enter_context(each) for name, each in inherited.items()}
-        """Bound sockets by the name of their port; connections queue until they are served."""
+        self.listeners = Listeners(config, stack, inherited)
+        self.ports = self.listeners.ports
         self.trust = Trust.of(has_key=bool(config.cluster_key_file), uses_gossip=config.in_cluster)
         limits = Limits(upload=config.upload_limit, download=config.download_limit)
         self.traffic = PeerTraffic(self.metrics, limits)
@@ -115,12 +108,8 @@ class Parts:
         self.on_rebuild: list[Callable[[], None]] = []
         """Called when the idle node is about to be built again, so that it stays idle."""
         self._denials = RepositoryDenials()
-        self.problem_checks: list[Callable[[], Iterable[Finding]]] = []
-        """Each gives the current problems of a service that only some nodes run."""
-        self.api_socket: socket.socket | None = None
-        """None if it could not be opened at the start."""
-        self.api_socket_needs_room = False
-        """Whether the disk was too full for it."""
+        self.problem_checks: list[Callable[[], Iterable[Finding]]] = [self.listeners.problems]
+        """Each gives the current problems of a part that only some nodes have."""
         self.api_token: str | None = None
         self.own_api_token = secrets.token_urlsafe()
         """For the requests that this node passes to its own control API. It stays in memory."""
@@ -175,7 +164,7 @@ class Parts:
         """Certificates derived from the cluster key."""
         self.key_removal = self._new_key_removal()
         """Each part that keeps what other nodes have said subscribes to it."""
-        self.peer_listener = self._open_ports()
+        self.peer_listener = self.listeners.open_all()
         cluster = self._new_cluster(identifier, host) if config.in_cluster else None
         self.own = OwnNode(config, node_id=identifier, host=host, ports=self.ports, cluster=cluster)
         self.own.find_own_entries(self.role_names.is_local)
@@ -399,74 +388,6 @@ class Parts:
             metrics=self.metrics,
             listener=self.peer_listener,
         )
-
-    def _open_ports(self) -> PeerListener:
-        """Bind all ports but those of the BitTorrent transport."""
-        config = self.config
-        listener = self.stack.enter_context(PeerListener(config.listen_address(config.peer_port)))
-        services = {
-            "peer": True,
-            "seeder": self.runs(Role.SEEDER),
-            "tracker": self.runs(Role.TRACKER),
-            "gossip": config.in_cluster,
-            "raft": config.in_cluster and config.lease_store is None,
-        }
-        self.ports.update({name: listener.address.port for name, runs in services.items() if runs})
-        self._try_api_socket()  # before the API's port: a command that finds that finds both
-        self._listen("api", config.api_address, "--api-listen")
-        if self.runs(Role.PROXY):
-            self._listen("proxy", config.proxy_listen, "--proxy-listen")
-            self._listen_for_runtimes()
-        if self.runs(Role.PROXY) and config.models_listen is not None:
-            self._listen("models", config.models_listen, "--models-listen")
-        if config.metrics_listen is not None:
-            self._listen("metrics", config.metrics_listen, "--metrics-listen")
-        if config.webhook_listen is not None:
-            self._listen("webhook", config.webhook_listen, "--webhook-listen")
-        return listener
-
-    def _listen(self, name: str, address: Address, flag: str) -> None:
-        if name not in self.listeners:
-            listener = listen_tcp(address, flag=flag, may_come_later=name in LATE_LISTENERS)
-            self.listeners[name] = self.stack.enter_context(listener)
-        self.ports[name] = bound_address(self.listeners[name]).port
-
-    def open_api_socket(self) -> socket.socket:
-        """Listen at the control API's socket until the node stops. Raises `OSError`."""
-        return self.stack.enter_context(listen_unix(self.config.data_dir / SOCKET_FILE))
-
-    def _try_api_socket(self) -> None:
-        """Some network file systems have no sockets, and pulls need none."""
-        try:
-            self.api_socket = self.open_api_socket()
-        except OSError as error:
-            self.api_socket_needs_room = error.errno == errno.ENOSPC
-            remedy = "to steer this node, set --api-token-file"
-            if self.api_socket_needs_room:
-                remedy = "trying again"
-            path = self.config.data_dir / SOCKET_FILE
-            log.warning("cannot listen at %s: %s; %s", path, error.strerror, remedy)
-
-    def _listen_for_runtimes(self) -> None:
-        """Open the privileged port, if this process may. Runtimes fall back while it is closed."""
-        address = MIRROR_ADDRESS
-        if self.config.mirror_address is None and "mirror" not in self.listeners:
-            return
-        try:
-            self._listen("mirror", address, "--proxy-listen")
-        except StartError as error:
-            cause = error.__cause__
-            reason = cause.strerror if isinstance(cause, OSError) else error
-            only = f"runtimes reach this node only at {self.config.proxy_listen}"
-            text = f"cannot listen on {address}: {reason}; {only}"
-            if isinstance(cause, PermissionError):
-                log.info("%s", text)
-                return
-            log.warning("%s", text)
-            remedy = (
-                f"stop the program that has port {address.port} (ss -ltnp), and restart the node"
-            )
-            self.problem_checks.append(lambda: [warning("mirror port", text, remedy)])
 
     async def _open_wanted_tracer(self) -> Tracer | None:
         """None without traces. Raises `UsageError` only if the node's own option asks for them.
@@ -697,11 +618,3 @@ class Parts:
         elif any(url.startswith("https:") for url in self.config.tracker):
             context = ssl.create_default_context()
         return new_session(MemberConnector(ssl=context, limit=0))
-
-
-async def retry_write[T](write: Callable[[], T]) -> T:
-    """Call ``write`` as often as the cache checks the disk, until it succeeds."""
-    while True:
-        await ticks.sleep(WATCH_S)
-        with suppress(OSError):
-            return await asyncio.to_thread(write)
