@@ -30,7 +30,7 @@ from eagle_node.common.errors import NoAnswer, Unavailable, UsageError
 from eagle_node.common.local_sockets import socket_name
 from eagle_node.common.net import error_text, new_session
 from eagle_node.common.tasks import map_concurrently
-from eagle_node.common.text import printable
+from eagle_node.common.text import format_names, printable
 
 _EVENTS_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
 """Three missed keep-alives."""
@@ -43,7 +43,7 @@ _TRACKER_FACTOR = 6
 """A request gets so many timeouts if the node must ask trackers, which may be frozen."""
 _MAX_PARALLEL_NODES = 16
 _MAX_LISTED = 3
-"""Reasons that an error message lists, and nodes per reason."""
+"""Reasons that an error message lists."""
 _CANNOT_BE_ASKED = "only nodes with elected roles ask each other; run this on each of these hosts"
 
 
@@ -376,8 +376,5 @@ def _reasons(failed: Mapping[str, str]) -> str:
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for name, reason in failed.items():
         nodes[reason].append(name)
-    failures = []
-    for reason, names in list(nodes.items())[:_MAX_LISTED]:
-        more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
-        failures.append(f"{', '.join(names[:_MAX_LISTED])}{more}: {reason}")
-    return "; ".join(failures)
+    first = list(nodes.items())[:_MAX_LISTED]
+    return "; ".join(f"{format_names(names)}: {reason}" for reason, names in first)

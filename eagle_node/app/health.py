@@ -21,6 +21,7 @@ from eagle_node.common.dial import DnsError, Resolver
 from eagle_node.common.errors import Finding, warning
 from eagle_node.common.net import Address, is_loopback, is_of_this_host, parse_ip
 from eagle_node.common.tasks import TaskSet, monotonic
+from eagle_node.common.text import format_names
 from eagle_node.download.own_node import OwnNode
 from eagle_node.peer.health import PeerHealth
 from eagle_node.peer.paths import Outcome, PathCheck, check_path
@@ -49,7 +50,6 @@ _NEIGHBOURS = 2
 _MAX_CHECKERS = 200
 """In a larger cluster only its neighbours check a seeder regularly."""
 _MAX_PATHS = 32
-_MAX_LISTED = 3
 _STARVED = 0.35
 """From this `clock.stall_share` on, a node gives up its roles. Timers are then 0.25 s overdue."""
 
@@ -292,10 +292,7 @@ class NetworkMonitor:
 
 
 def _describe(fault: _Fault, nodes: Collection[object]) -> str:
-    listed = ", ".join(sorted(map(str, nodes))[:_MAX_LISTED])
-    if len(nodes) > _MAX_LISTED:
-        listed += f" and {len(nodes) - _MAX_LISTED} more"
-    return fault.value[0].format(listed)
+    return fault.value[0].format(format_names(sorted(map(str, nodes))))
 
 
 async def watch_fitness(parts: Parts, cluster: Cluster, network: NetworkMonitor) -> None:

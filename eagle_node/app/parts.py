@@ -287,6 +287,7 @@ class Parts:
                 await self._open_origin_source(),
                 await self._open_peers(),
                 self.metrics,
+                revoke=self.authorizations.revoke,
                 deadline_s=max(attempts_s, _TIMEOUTS * config.source_timeout),
             )
         )

@@ -10,6 +10,7 @@
 ``pieces``     which of its pieces are here, claimed and final
 ``window``     which of its bytes are wanted, and which have space
 ``hashes``     how a piece is checked
+``damage``     reports damaged and lost blobs
 ``files``      the files of a blob on disk; pins and origins in SQLite
 ``file_work``  the order of operations on those files
 ``disk``       notices a disk that stalls or refuses writes

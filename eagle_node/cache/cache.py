@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from eagle_node.cache import files
 from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.damage import DamageReporter
 from eagle_node.cache.disk import STALL_S, Disk
 from eagle_node.cache.external import ExternalBlob, ExternalStore
 from eagle_node.cache.file_work import FileWork, in_thread_soon
@@ -87,6 +88,7 @@ class BlobCache:
         self._blobs = self._inventory.verified
         self._external = self._inventory.external
         self.origins = BlobOrigins(self._inventory, self._index)
+        self._damage = DamageReporter(metrics)
         self.space = Space(
             root,
             self._disk,
@@ -95,9 +97,9 @@ class BlobCache:
             file_work=self._file_work,
             origins=self.origins,
             index=self._index,
+            damage=self._damage,
             metrics=metrics,
         )
-        self.space.on_loss.append(self._report_loss)
 
         self._created: dict[BlobFile, BlobHandle] = {}
         """The handle of each file between `create` and `release`."""
@@ -112,7 +114,7 @@ class BlobCache:
 
         self.on_commit: list[Callable[[Digest], None]] = []
         """Called after a blob has become visible."""
-        self.on_damage: list[Callable[[Digest, str], None]] = []
+        self.on_damage = self._damage.listeners
         """Called with what is wrong with a blob, and what happens next."""
         metrics.cache_used_bytes.set_function(lambda: self.used)
         metrics.cache_limit_bytes.set_function(lambda: self.limit)
@@ -439,7 +441,7 @@ class BlobCache:
         if not loaded.is_vouched:
             self._inventory.set_proven(digest)
         if loaded.was_damaged:
-            self._report_damage(digest, 1, "its piece hashes were damaged, and are computed again")
+            self._damage.damaged(digest, 1, "its piece hashes were damaged, and are computed again")
         handle = self._add(
             digest,
             stored.size,
@@ -638,7 +640,7 @@ class BlobCache:
         if isinstance(file.error, DigestMismatch) and self.is_kept(file):
             self.space.remove(file.digest)
             why = "another node has vouched for wrong bytes; it is fetched again when needed"
-            self._report_damage(file.digest, 1, why)
+            self._damage.damaged(file.digest, 1, why)
         elif not file.is_vouched:
             self._inventory.set_proven(file.digest)
         return file.error is None and not file.missing(file.range)
@@ -657,20 +659,20 @@ class BlobCache:
         if location is Location.EXTERNAL:
             self._forget_external(file.digest)
             self.discard(file, DiskFailure(f"{file.digest}: {what} in its external file"))
-            self._report_damage(
+            self._damage.damaged(
                 file.digest, pieces, f"{what} in its external file, which is not used"
             )
             return
         is_stored = location is None or self.is_kept(file)
         if file.is_verified and is_stored and file.digest in self._blobs:
             self._inventory.set_damage(file.digest, file.missing(file.range))
-        self._report_damage(file.digest, pieces, f"{what} on disk, and fetched again when needed")
+        self._damage.damaged(file.digest, pieces, f"{what} on disk, and fetched again when needed")
 
     def _note_unreadable(self, stored: StoredBlob, error: OSError) -> None:
         """A replica may be the only copy. It stays, but does not count until it opens again."""
         if self._inventory.set_unreadable(stored.digest, is_unreadable=True):
             text = f"it cannot be read ({error.strerror}); it stays until another copy is at hand"
-            self._report_damage(stored.digest, _lost_pieces(stored.stored_bytes, stored.size), text)
+            self._damage.unreadable(stored, text)
 
     def _forget_unreadable(self, stored: StoredBlob, error: OSError) -> None:
         digest = stored.digest
@@ -680,43 +682,19 @@ class BlobCache:
             self.space.delete_suspended(digest)
         else:
             return
-        pieces = _lost_pieces(stored.stored_bytes, stored.size)
-        self._report_damage(
-            digest, pieces, f"it is lost ({error.strerror}), and fetched again when needed"
-        )
+        text = f"it is lost ({error.strerror}), and fetched again when needed"
+        self._damage.unreadable(stored, text)
 
     def _forget_external(self, digest: Digest) -> None:
         self.remove_external(digest)
         if self._store is not None:
             self._store.file_changed(digest)
 
-    def _report_loss(self, sizes: Mapping[Digest, int]) -> None:
-        """Count and announce each deleted blob. `Space` has logged one line for all of them."""
-        for digest, size in sizes.items():
-            pieces = _lost_pieces(size, size)
-            self._record_damage(digest, pieces, "it was deleted, and is fetched again when needed")
-
-    def _report_damage(self, digest: Digest, pieces: int, text: str) -> None:
-        log.warning("blob %s: %s", digest, text, extra={"has_event": True})
-        self._record_damage(digest, pieces, text)
-
-    def _record_damage(self, digest: Digest, pieces: int, text: str) -> None:
-        self._metrics.cache_damaged_pieces.inc(pieces)
-        for listener in self.on_damage:
-            listener(digest, text)
-
-
-def _lost_pieces(stored_bytes: int, size: int) -> int:
-    """The pieces in ``stored_bytes`` of a blob of ``size`` bytes. An empty blob counts as one."""
-    return max(1, -(-stored_bytes // layout_of(size).piece_size))
-
 
 async def _wait_for_upload(file: BlobFile, timeout_s: float) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            async for _ in file.changed.changes():
-                if file.window.has_uploaded_end:
-                    return
+            await file.changed.until(lambda: file.window.has_uploaded_end)
 
 
 def _close_unwanted(opening: asyncio.Future[BlobHandle | None]) -> None:

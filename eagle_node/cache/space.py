@@ -17,6 +17,7 @@ from typing import Self
 
 from eagle_node.cache import files
 from eagle_node.cache.blob_file import BlobFile
+from eagle_node.cache.damage import DamageReporter
 from eagle_node.cache.disk import Disk
 from eagle_node.cache.file_work import FileWork
 from eagle_node.cache.files import BlobFiles, CacheIndex, Header, StoredBlob
@@ -78,6 +79,7 @@ class Space:
         file_work: FileWork,
         origins: BlobOrigins,
         index: CacheIndex,
+        damage: DamageReporter,
         metrics: Metrics,
     ) -> None:
         self._root = root
@@ -88,6 +90,7 @@ class Space:
         self._file_work = file_work
         self._origins = origins
         self._index = index
+        self._damage = damage
         self._metrics = metrics
         self._tasks = TaskSet()
         self._has_closed_file = asyncio.Event()
@@ -99,8 +102,6 @@ class Space:
         """The blobs whose directories wait for their deletion. Threads change it too."""
         self.on_drop: list[Callable[[Digest], None]] = []
         """Called before the files of a verified blob are deleted."""
-        self.on_loss: list[Callable[[Mapping[Digest, int]], None]] = []
-        """Called with the sizes of blobs whose files another program has deleted."""
         self._unchecked: set[Digest] = set()
         """The blobs whose files have not been looked for in this round."""
         self._has_seen_index = False
@@ -561,9 +562,8 @@ class Space:
         text = "%d blobs were deleted from %s by another program; they are fetched when needed"
         log.warning(text, len(lost), self._root)
         self._may_have_unknown_blobs |= self._is_index_missing
-        sizes = {digest: self._forget(digest) for digest in lost}
-        for listener in self.on_loss:
-            listener(sizes)
+        for digest in lost:
+            self._damage.deleted(digest, self._forget(digest))
 
     async def _watch_disk(self) -> None:
         while True:

@@ -30,6 +30,7 @@ from eagle_node.catalog.exchange import Exchange, Node
 from eagle_node.catalog.messages import MAX_CONTENT, Content, StoredManifest, Upload
 from eagle_node.catalog.replicas import Replicas, missing_blobs
 from eagle_node.common.errors import NoSpace, UsageError
+from eagle_node.common.text import format_names
 from eagle_node.common.values import IMPORTED, Digest, Origin, looks_like_digest
 from eagle_node.download.own_node import OwnNode
 from eagle_node.hub.names import Hub, full_name, is_model, is_same_model, parse_model, split_image
@@ -88,7 +89,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
         log.info("import %s: it is removed", name)
         text = "removed"
         if failed := await self.exchange.tell_all():
-            text += f"; {_names(failed)} will learn that later"
+            text += f"; {format_names([each.name for each in failed])} will learn that later"
         return schema.ImageAction(image=name, action="remove", text=text)
 
     async def upload(self, body: StreamReader) -> schema.Imports:
@@ -283,8 +284,3 @@ async def _read_upload(body: StreamReader) -> Upload:
         return msgspec.json.decode(line, type=Upload)
     except (ValueError, RecursionError, HttpProcessingError) as error:
         raise UsageError(f"the upload is malformed, or has too many names: {error}") from error
-
-
-def _names(nodes: Sequence[Node]) -> str:
-    more = f" and {len(nodes) - _MAX_LISTED:,} more" if len(nodes) > _MAX_LISTED else ""
-    return ", ".join(each.name for each in nodes[:_MAX_LISTED]) + more

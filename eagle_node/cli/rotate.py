@@ -26,7 +26,7 @@ from eagle_node.common import json
 from eagle_node.common.errors import EagleError, NoAnswer, Unavailable, UsageError
 from eagle_node.common.net import Address, error_text, new_session, read_body
 from eagle_node.common.tasks import map_concurrently
-from eagle_node.common.text import printable
+from eagle_node.common.text import format_names, printable
 from eagle_node.config.config import Config
 from eagle_node.config.shared import SharedSettings, read_settings
 from eagle_node.security.certificates import NodeIdentity
@@ -36,7 +36,6 @@ from eagle_node.security.trust import GET_A_KEY
 
 _TIMEOUT_S = 10.0
 _MAX_PARALLEL = 256
-_MAX_LISTED = 5
 _MAX_ANSWER = 32 << 20
 _SETTLE_S = 2.0
 """Time between two steps, in which nodes replace their connections."""
@@ -107,8 +106,7 @@ def _print_kept(kept: _Kept) -> None:
 
 
 def _some(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
-    return printable(", ".join(names[:_MAX_LISTED])) + more
+    return printable(format_names(names))
 
 
 async def record_removal(config: Config, node_ids: Sequence[str]) -> None:

@@ -35,6 +35,7 @@ from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, interface_addresses
 from eagle_node.common.tasks import TaskSet, background, monotonic, wait_for_event
+from eagle_node.common.text import format_names
 from eagle_node.common.values import NodeId
 from eagle_node.config.config import Config
 from eagle_node.config.values import ELECTABLE, DnsTarget, JoinTarget, MdnsTarget, Role
@@ -57,8 +58,6 @@ _GRANTS_S = 0.5
 """Time for a new leader to grant the roles, before fallback holders advertise them."""
 _MIN_RATE_CHANGE = 0.25
 """The link rate is gossiped again when it changes by more than this fraction."""
-_MAX_LISTED = 3
-"""A finding lists this many addresses and counts the rest."""
 _MAX_FINDINGS = 8
 """A DNS name may have many addresses, each with its own error."""
 _LEAST_FIT = Fitness(frozenset(Impairment), frozenset(Impairment))
@@ -92,10 +91,7 @@ def why_alone(
             if why and address.host != vip and not may_be_stale:
                 silent[why].add(str(address))
     for why, names in silent.items():
-        listed = ", ".join(sorted(names)[:_MAX_LISTED])
-        more = len(names) - _MAX_LISTED
-        if more > 0:
-            listed += f" and {more} more"
+        listed = format_names(sorted(names))
         text = f"this node is alone: no other answers at {listed} ({why.reason})"
         findings.append(warning("cluster", text, why.remedy))
     return findings[:_MAX_FINDINGS]
@@ -149,7 +145,6 @@ class Cluster:
         self._logged_roles: frozenset[Role] = frozenset()
         self._link_rate = 0
         self._fitness = Fitness()
-        self._vips: Set[str] = frozenset()
         self._moved = asyncio.Event()
         self._is_moving = False
         """Whether this node is joining again at a new address, with an incomplete member list."""
@@ -342,6 +337,7 @@ class Cluster:
             remedy = "raise its CPU limit or weight (CPUQuota, CPUWeight, a pod's resources)"
             found.append(warning("cpu", text, remedy))
         found += self._mixed_lease_stores()
+        found += self._mixed_vips()
         found += self._membership.incompatible.problems()
         found += self._saved.problems()
         if self._vip is not None:
@@ -368,6 +364,18 @@ class Cluster:
             "this one does not, so they share neither roles nor settings"
         )
         return [warning("cluster", text, "give all nodes the same --lease-store")]
+
+    def _mixed_vips(self) -> list[Finding]:
+        hosts: defaultdict[str, list[str]] = defaultdict(list)
+        for member in self.members().values():
+            if member.meta.vip:
+                hosts[member.meta.vip].append(member.address.host)
+        if len(hosts) < 2:
+            return []
+        first = sorted(hosts)[:2]
+        listed = "; ".join(f"{vip} on {format_names(sorted(hosts[vip]))}" for vip in first)
+        text = f"nodes have different --vip ({listed}), and only one address is served"
+        return [warning("virtual IP", text, "give all nodes the same --vip")]
 
     async def set_setting(
         self, key: str, value: str, *, expected: Mapping[str, str] | None = None
@@ -573,18 +581,6 @@ class Cluster:
                 self._remember(member)
         self._candidates = tuple(each for _, each in self._seen.values() if each is not None)
         self.addresses = {each.address for each in members.values()}
-        self._check_vips(members)
-
-    def _check_vips(self, members: Mapping[NodeId, Member]) -> None:
-        """Log once that nodes are configured with different virtual IPs."""
-        found: defaultdict[str, list[NodeId]] = defaultdict(list)
-        for node, member in members.items():
-            if member.meta.vip:
-                found[member.meta.vip].append(node)
-        if len(found) > 1 and found.keys() != self._vips:
-            text = "; ".join(f"{ip} on {', '.join(sorted(nodes))}" for ip, nodes in found.items())
-            log.error("nodes have different --vip: %s; only one of them is used", text)
-        self._vips = found.keys()
 
 
 def _has_all_roles(state: LeaseStatus) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from fractions import Fraction
@@ -64,6 +65,7 @@ _AUTHORIZATION = re.compile(
 _JOIN_TOKEN = re.compile(r"\b(eagle1-)[\w-]{64,}+")
 """No host name is as long (RFC 1035 section 2.3.4)."""
 _known: dict[str, None] = {}
+_MAX_NAMES = 3
 
 
 def is_secret_parameter(name: str) -> bool:
@@ -193,6 +195,13 @@ def format_size(count: float) -> str:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:.1f} TiB"
+
+
+def format_names(names: Sequence[str]) -> str:
+    """The first few, and the number of the rest: ``a, b, c and 1,200 more``."""
+    listed = ", ".join(names[:_MAX_NAMES])
+    rest = len(names) - _MAX_NAMES
+    return f"{listed} and {rest:,} more" if rest > 0 else listed
 
 
 def format_exact_size(count: int) -> str:

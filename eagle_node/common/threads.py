@@ -236,6 +236,12 @@ class Signal:
         """Yields at once, then after each change, and after ``tick_s`` seconds without one."""
         return _Changes(self, tick_s)
 
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Wait until ``condition()`` is true. It is called at once, and after each change."""
+        async for _ in self.changes():
+            if condition():
+                return
+
     async def wait(
         self, seen: int, timeout_s: float | None, condition: Callable[[], bool] | None = None
     ) -> None:

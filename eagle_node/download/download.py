@@ -59,10 +59,14 @@ class BlobRequest(Struct, frozen=True, kw_only=True):
         return self.blob == other.blob and self.credentials == other.credentials
 
 
+type Revoke = Callable[[BlobRef, Credentials, Denied], None]
+"""`AuthorizationCache.revoke`."""
+
+
 class Download:
     """Fills one file for all who want it. `Downloads` runs it."""
 
-    def __init__(self, request: BlobRequest, cache: BlobCache) -> None:
+    def __init__(self, request: BlobRequest, cache: BlobCache, revoke: Revoke) -> None:
         loop = asyncio.get_running_loop()
         self.digest = request.blob.digest
         self.first = request
@@ -80,10 +84,9 @@ class Download:
         """Wakes its own tasks. It follows them, and the file's signal."""
         self.callers: list[Address] = []
         """The node of each call that waits for it, with this node as its seeder."""
-        self.on_refusal: list[Callable[[BlobRequest, Denied], None]] = []
-        """Called with each request whose credentials a source has refused."""
         self.trace = Trace()
         self._cache = cache
+        self._revoke = revoke
         self._requests = [request]
         """The one whose credentials are used, then the later ones."""
         self._is_whole = request.is_whole
@@ -149,8 +152,8 @@ class Download:
         return True
 
     def _report(self, refusal: Denied) -> None:
-        for listener in self.on_refusal:
-            listener(self.request, refusal)
+        """A refusal of a download ends the client's permissions, as that of a check does."""
+        self._revoke(self.request.blob, self.request.credentials, refusal)
 
     @property
     def progress(self) -> int:
@@ -234,6 +237,4 @@ async def _wait_for_reader(file: BlobFile) -> None:
     if file.window.is_sliding:
         with suppress(TimeoutError):
             async with clock.timeout(_FIRST_READER_S):
-                async for _ in file.changed.changes():
-                    if file.window.wanted():
-                        return
+                await file.changed.until(file.window.wanted)

@@ -31,7 +31,7 @@ from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.text import format_size
 from eagle_node.common.threads import Signal
 from eagle_node.common.values import Digest, short_digest
-from eagle_node.download.download import BlobRequest, Download, unexpected
+from eagle_node.download.download import BlobRequest, Download, Revoke, unexpected
 from eagle_node.download.fetch import Fetcher
 from eagle_node.download.from_origin import OriginSource
 from eagle_node.download.peers import Peers
@@ -73,6 +73,7 @@ class Downloads:
         peers: Peers | None,
         metrics: Metrics,
         *,
+        revoke: Revoke,
         deadline_s: float = DEADLINE_S,
         linger_s: float = LINGER_S,
     ) -> None:
@@ -80,6 +81,7 @@ class Downloads:
         self._origin = origin
         self._peers = peers
         self._metrics = metrics
+        self._revoke = revoke
         self._deadline_s = deadline_s
         self.linger_s = linger_s
         self._running: dict[Digest, list[Download]] = {}
@@ -122,7 +124,7 @@ class Downloads:
         self, request: BlobRequest, *, file: BlobFile | None = None, size: int | None = None
     ) -> Download:
         """Start to fill an open ``file``, or a new one. Its ``size`` may be known already."""
-        download = Download(request, self._cache)
+        download = Download(request, self._cache, self._revoke)
         if file is not None:
             download.use(file)
         self._running.setdefault(download.digest, []).append(download)

@@ -394,9 +394,7 @@ class _Fetch:
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                async for _ in self._download.changed.changes():
-                    if self._choice.call is not call:
-                        return
+                await self._download.changed.until(lambda: self._choice.call is not call)
 
     # The plan
 

@@ -59,7 +59,6 @@ class DownloadManager:
         self.upstreams = upstreams
         self._authorizations = authorizations
         self._trust = trust
-        downloads.on_start.append(self._revoke_when_denied)
 
     def has(self, digest: Digest) -> bool:
         """Whether the blob is cached or being downloaded, from whatever origin."""
@@ -128,14 +127,6 @@ class DownloadManager:
 
         download.opened.add_done_callback(remember)
         return download
-
-    def _revoke_when_denied(self, download: Download) -> None:
-        """A refusal of a download ends the client's permissions, as that of a check does."""
-
-        def revoke(request: BlobRequest, refusal: Denied) -> None:
-            self._authorizations.revoke(request.blob, request.credentials, refusal)
-
-        download.on_refusal.append(revoke)
 
     async def _open_new(self, request: BlobRequest) -> OpenBlob:
         download = self.prefetch(request)

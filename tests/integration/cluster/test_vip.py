@@ -37,12 +37,11 @@ async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None
         async def holders() -> list[str]:
             return [each.name for each in nodes.net.hosts if VIP in await each.ip("address")]
 
-        async def pull(name: str, *flags: str, logs: str = "") -> str:
+        async def pull(name: str, *flags: str, problem: str = "") -> None:
             flags = (*nodes.registry.flags, *flags)
             async with eagle_node(tmp_path / name, *flags, on=nodes.net["client"]) as client:
-                await client.until_logged(logs)
+                await client.until_status(lambda status: problem in str(status["problems"]))
                 await nodes.pull([client], nodes.blobs.pop())
-                return client.log()
 
         await nodes.until_voters(3)
         (first,) = await until_value(holders, lambda found: len(found) == 1, timeout=60)
@@ -50,8 +49,7 @@ async def test_the_virtual_ip_moves_when_its_holder_dies(tmp_path: Path) -> None
         await nodes.nodes.pop(first).kill()
         await until_value(holders, lambda found: len(found) == 1 and first not in found, timeout=60)
         await pull("after", *PINS)
-        log = await pull("joined", "--join", VIP, "--vip", "10.77.0.101/16", logs=DIFFERENT)
-        assert log.count(DIFFERENT) == 1
+        await pull("joined", "--join", VIP, "--vip", "10.77.0.101/16", problem=DIFFERENT)
         for node in nodes.nodes.values():
             await node.terminate()
         assert await holders() == []

@@ -390,6 +390,7 @@ class LocalNode:
                 self._origin_source(),
                 await self._peers(tracker),
                 self.metrics,
+                revoke=self.authorizations.revoke,
                 deadline_s=options.deadline_s,
                 linger_s=options.linger_s,
             )

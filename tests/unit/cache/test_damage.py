@@ -185,14 +185,14 @@ async def test_a_directory_that_returns_keeps_its_blobs_for_the_next_start(tmp_p
     root, aside = tmp_path / "cache", tmp_path / "aside"
     returned = asyncio.Event()
 
-    def move_back(_: object) -> None:
+    def move_back(*_: object) -> None:
         shutil.rmtree(root, ignore_errors=True)
         aside.rename(root)
         returned.set()
 
     async with make_cache(root) as cache:
         await ingest(cache, DATA)
-        cache.space.on_loss.append(move_back)
+        cache.on_damage.append(move_back)
         root.rename(aside)
         await returned.wait()
         await asyncio.sleep(1.5 * WATCH_S)

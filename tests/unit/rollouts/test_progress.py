@@ -39,7 +39,8 @@ def new_progress(cache: BlobCache, subject: Subject = DATA_SET) -> Progress:
 
 def start(progress: Progress, cache: BlobCache, digest: Digest) -> Download:
     blob = BlobRef(Repository("hub.example", "data"), digest)
-    download = Download(BlobRequest(blob=blob, credentials=ANONYMOUS, origins=()), cache)
+    request = BlobRequest(blob=blob, credentials=ANONYMOUS, origins=())
+    download = Download(request, cache, revoke=lambda *_: None)
     progress.follow(download)
     return download
 
