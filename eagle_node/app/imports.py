@@ -43,7 +43,7 @@ async def start_imports(parts: Parts) -> ImportService | None:
     cluster.on_member.append(lambda _: exchange.wake())
     cluster.on_member.append(lambda _: replicas.wake())
     parts.work["catalog"] = exchange.run
-    parts.work["replicas"] = replicas.run
+    parts.work["replicas"] = lambda: replicas.run(has_joined=lambda: cluster.has_joined)
     return ImportService(
         catalog=catalog,
         exchange=exchange,

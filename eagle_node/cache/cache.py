@@ -207,6 +207,10 @@ class BlobCache:
         """Whether the verified blob is in the cache's own files."""
         return digest in self._blobs
 
+    def has_whole_copy(self, digest: Digest) -> bool:
+        """As `has_own_copy`, and without known damage."""
+        return digest in self._blobs and self.is_whole(digest)
+
     def size(self, digest: Digest) -> int:
         """The size of a verified blob. Raises `KeyError` if it is not cached."""
         return self._blobs[digest] if digest in self._blobs else self._external[digest].size

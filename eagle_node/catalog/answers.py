@@ -68,18 +68,24 @@ class CatalogIndex:
         catalog.on_change.append(self._rebuild)
 
     def _rebuild(self) -> None:
+        """Imports on both sides of a partition may contradict each other.
+
+        Of two spellings of a model's name, the later one counts. Of two imports of a commit, it is
+        the one with more files: a client would not notice that some are missing.
+        """
         images = defaultdict[Repository, _ByReference](dict)
         models = defaultdict[tuple[str, str], _ByReference](dict)
-        for name, each in self._catalog.imported.items():
-            if not is_model(name):
-                image = parse_image(name, default_registry=DOCKER_HUB)
+        for each in sorted(self._catalog.imported.values(), key=lambda each: each.version):
+            if not is_model(each.name):
+                image = parse_image(each.name, default_registry=DOCKER_HUB)
                 images[image.repository][image.reference] = each
                 continue
-            model = parse_model(name)
+            model = parse_model(each.name)
             if (hub := self._hubs.get(model.repository.hub)) is not None:
                 revisions = models[_model_key(hub.registry, hub.prefix, model.repository.path)]
+                earlier = revisions.get(each.content.commit, each)
                 revisions[model.revision] = each
-                revisions.setdefault(each.content.commit, each)
+                revisions[each.content.commit] = max(each, earlier, key=_file_count)
         self._images = dict(images)
         self._models = dict(models)
 
@@ -121,6 +127,10 @@ class CatalogIndex:
             hub_blob(hub.file(commit, path, NamedBy.ANOTHER_HOST), digest)
             for digest, path in paths.items()
         ]
+
+
+def _file_count(imported: Imported) -> int:
+    return len(imported.content.files)
 
 
 def _model_key(server: str, prefix: str, path: str) -> tuple[str, str]:

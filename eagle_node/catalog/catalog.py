@@ -69,8 +69,6 @@ class Catalog:
         self.checksum = _checksum(())
         self.problem = ""
         """Why the file is not current; empty if it is."""
-        self.was_damaged = False
-        """Whether `load` has found damaged files, so that `held` may lack contents."""
         self.on_change: list[Callable[[], None]] = []
         """Called when the entries have changed."""
 
@@ -103,7 +101,6 @@ class Catalog:
         self._written = set(encoded)
         self.held = frozenset(saved.held)
         self._apply(self._with(saved.entries, encoded), encoded)
-        self.was_damaged |= len(self._entries) < len(saved.entries)
         await self.use_keys(key_ids)
 
     async def use_keys(self, key_ids: Set[str]) -> None:
@@ -253,19 +250,16 @@ class Catalog:
         except FileNotFoundError:
             return self._after_foreign(), {}
         except ValueError as error:
-            return self._after_damage(str(error)), {}
+            set_aside(self._path, str(error))
+            return _EMPTY, {}
         if _checksum(saved.entries) != saved.checksum:
-            return self._after_damage("its checksum is wrong"), {}
+            set_aside(self._path, "its checksum is wrong")
+            return _EMPTY, {}
         if key_ids.isdisjoint(saved.key_ids):
             set_aside(self._path, "it was written with another cluster key", state="foreign")
             return self._after_foreign(), {}
         bodies = (path.read_bytes() for path in self._directory.glob("sha256-*"))
         return saved, {digest_of(body): body for body in bodies}
-
-    def _after_damage(self, reason: str) -> SavedCatalog:
-        set_aside(self._path, reason)
-        self.was_damaged = True
-        return _EMPTY
 
     def _after_foreign(self) -> SavedCatalog:
         """An empty catalog with the replicas of the one that was set aside for its key, if any.

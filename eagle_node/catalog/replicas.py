@@ -2,7 +2,8 @@
 
 All members rank the nodes for a content alike (`placement`). Each **holder** asks the first ones to
 hold it too, and skips those that cannot. It gives its own copy up only when that many others have a
-whole one. So a death and a join are repaired without a leader, and other members do nothing.
+whole one. So a death and a join are repaired without a leader. If no holder is left, one of the
+first nodes that has the content in its cache becomes one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -132,7 +133,7 @@ class Replicas:
         self._failures: dict[Digest, _Failure] = {}
         self._staged: list[Iterable[Digest]] = []
         self._shortages: dict[Digest, str] = {}
-        catalog.on_change.append(self._adopt_after_change)
+        catalog.on_change.append(self._follow_catalog)
         self._cache.on_damage.append(lambda *_: self.wake())
         self._follow_catalog()
 
@@ -143,7 +144,7 @@ class Replicas:
 
     def wake(self) -> None:
         """The members or the cache have changed."""
-        if self._catalog.held:
+        if self._wanted or self._catalog.held:
             self._woken.set()
 
     async def count(self, imports: Iterable[Imported]) -> dict[Digest, list[Node]]:
@@ -187,13 +188,19 @@ class Replicas:
 
     # As a holder
 
-    async def run(self) -> None:
-        """Look after the contents that this node holds, until cancelled."""
+    async def run(self, has_joined: Callable[[], bool]) -> None:
+        """Look after the contents that this node holds, until cancelled.
+
+        It waits for ``has_joined()``: until then, all other holders would seem to be gone.
+        """
         async with self._tasks:
+            while not has_joined():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
             while True:
                 if self._woken.is_set():
                     self._woken.clear()
                     self._due.clear()
+                    await self._hold_what_nobody_holds()
                 for content in self._catalog.held:
                     if monotonic() >= self._due.get(content, 0.0):
                         pause_s = await self._look_after(content)
@@ -201,6 +208,21 @@ class Replicas:
                 await asyncio.sleep(_POLL_S)  # members change in bursts
                 times = [self._due.get(each, 0.0) - monotonic() for each in self._catalog.held]
                 await wait_for_event(self._woken, min(times, default=None))
+
+    async def _hold_what_nobody_holds(self) -> None:
+        """The last holder may have died, or lost its catalog. The cache would evict its copy.
+
+        Only the `likely_holders` ask, because thousands of other nodes may have it cached too.
+        """
+        candidates = []
+        for content, imported in self._wanted.items():
+            if content not in self._catalog.held and self._is_whole(content):
+                if self._members.own_id in {n.id for n in self.finder.likely_holders(imported)}:
+                    candidates.append(imported)
+                await asyncio.sleep(0)  # a large cluster takes a millisecond for each
+        for content, holders in (await self.count(candidates)).items():
+            if not holders:
+                self._hold(content)
 
     async def _look_after(self, content: Digest) -> float:
         """Returns the seconds after which it is due again."""
@@ -274,7 +296,7 @@ class Replicas:
 
     def _is_whole(self, content: Digest) -> bool:
         imported = self._wanted.get(content)
-        return imported is not None and not missing_blobs(self._cache, imported.content.blobs)
+        return imported is not None and all(map(self._cache.has_whole_copy, imported.content.blobs))
 
     async def _answer_hold(self, request: HoldRequest, source: Address) -> ReplicaState:
         if request.content not in self._wanted:
@@ -343,19 +365,6 @@ class Replicas:
         del self._copies[content]
         self.finder.sources.pop(content, None)
 
-    def _adopt_after_change(self) -> None:
-        """Become a holder of the new contents that are whole here, and would be placed here.
-
-        A node that has lost its catalog may have the only replica, and no holder would ask for it.
-        It may also have stood in for another, so after known damage the placement does not count.
-        """
-        known = self._wanted.keys() | self._catalog.held
-        self._follow_catalog()
-        for content in filter(self._is_whole, self._wanted.keys() - known):
-            nodes = placement(content, self.finder.able_nodes())[: self._wanted[content].replicas]
-            if self._catalog.was_damaged or any(each.id == self._members.own_id for each in nodes):
-                self._hold(content)
-
     def _follow_catalog(self) -> None:
         by_replicas = sorted(self._catalog.imported.values(), key=lambda each: each.replicas)
         self._wanted = {each.id: each for each in by_replicas}
@@ -388,4 +397,4 @@ def tell_cache(cache: BlobCache, catalog: Catalog, staged: Iterable[Digest] = ()
 
 def missing_blobs(cache: BlobCache, blobs: Iterable[Digest]) -> list[Digest]:
     """Those that are not whole in the cache's own files. Other programs delete theirs."""
-    return [each for each in blobs if not (cache.has_own_copy(each) and cache.is_whole(each))]
+    return [each for each in blobs if not cache.has_whole_copy(each)]

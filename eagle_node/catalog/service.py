@@ -85,7 +85,8 @@ class ImportService(Struct, frozen=True, kw_only=True):
         name = self._full_name(name)
         if name not in self.catalog.imported:
             raise ApiError(f"{name} is not imported; see eagle-node images --imported", status=404)
-        await self.catalog.remove(name)
+        for each in self._spellings(name):
+            await self.catalog.remove(each)
         log.info("import %s: it is removed", name)
         text = "removed"
         if failed := await self.exchange.tell_all():
@@ -197,7 +198,6 @@ class ImportService(Struct, frozen=True, kw_only=True):
         return self._status(imported, progress.held)
 
     def _status(self, imported: Imported, holders: Sequence[Node]) -> schema.ImportStatus:
-        has_blobs = all(map(self.cache.has_own_copy, imported.content.blobs))
         return schema.ImportStatus(
             image=imported.name,
             digest=imported.content.digest,
@@ -205,7 +205,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
             replicas=imported.replicas,
             holders=tuple(sorted(each.name for each in holders)),
             omitted_platforms=tuple(omitted_platforms(imported.content)),
-            is_held_here=imported.id in self.catalog.held and has_blobs,
+            is_held_here=imported.id in self.catalog.held,
         )
 
     async def _from_cache(self, name: str) -> Content:
@@ -247,9 +247,13 @@ class ImportService(Struct, frozen=True, kw_only=True):
             name = full_name(text, default_registry=self.default_registry)
         except BadName as error:
             raise UsageError(str(error)) from error
-        if not is_model(name) or name in self.catalog.imported:
-            return name
-        return next((each for each in self.catalog.imported if is_same_model(each, name)), name)
+        return name if name in self.catalog.imported else next(iter(self._spellings(name)), name)
+
+    def _spellings(self, name: str) -> list[str]:
+        """The imported names that mean ``name``. Each side of a partition may have added one."""
+        if not is_model(name):
+            return [name] if name in self.catalog.imported else []
+        return [each for each in self.catalog.imported if is_same_model(each, name)]
 
 
 class _CachedManifests(Struct, frozen=True):

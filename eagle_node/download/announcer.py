@@ -182,7 +182,7 @@ class Announcer:
     def _select(self, digest: Digest) -> None:
         """Make a cached blob the latest, if `_worth_announcing` has left it out."""
         cache = self._cache
-        if digest not in self._whole and cache.has_own_copy(digest) and cache.is_whole(digest):
+        if digest not in self._whole and cache.has_whole_copy(digest):
             cache.space.note_use(digest)
             self._version = None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from eagle_node.common.values import Digest, digest_of
 from tests.integration.catalog.commands import command, holders, imported
 from tests.integration.cluster.hosts import Hosts
 from tests.support import MIB, http, write
+from tests.support.fleet import until_converged
 from tests.support.images import Image, random_image
 from tests.support.node import Node
 from tests.support.origin import NAME
@@ -56,6 +57,11 @@ async def with_one_replica(hosts: Hosts, image: Image) -> tuple[Node, Node]:
     return (first, second) if await until_holders(first, 1) == ["a"] else (second, first)
 
 
+async def leave_no_room(hosts: Hosts, node: Node) -> None:
+    await hosts.run(node.directory.name, "config", "set", "cache-size", "1MB")
+    await node.until_status(lambda status: status["cache"]["limit_bytes"] == 10**6)
+
+
 async def make_unreadable(node: Node, image: Image) -> Path:
     """Returns where the bytes are. A link to itself fails each call, as a disk with EIO does."""
     data = layer_file(node, image)
@@ -95,18 +101,42 @@ async def test_one_that_stays_unreadable_is_replaced(
     assert digest_of(layer_file(node, image).read_bytes()) == image.layers[0].digest
 
 
-async def test_its_host_is_a_holder_again_after_it_has_lost_its_catalog(
+async def test_uninstall_keeps_one_that_was_unreadable_at_the_start(
     hosts: Hosts, image: Image
+) -> None:
+    holder, other = await hosts.cluster("a", "b")
+    await leave_no_room(hosts, other)
+    await imported(holder, image.layout, IMAGE, "--replicas=1")
+    await make_unreadable(holder, image)
+    await holder.restart()
+    await until_converged(holder, other)
+    assert "the only live replica" in await hosts.refused("a", "uninstall")
+
+
+async def test_a_host_that_has_pulled_it_takes_the_place_of_its_dead_holder(
+    hosts: Hosts, image: Image
+) -> None:
+    holder, other = await with_one_replica(hosts, image)
+    await pull_image(other, image)
+    await other.restart()
+    assert await holders(other) == {IMAGE: [holder.directory.name]}
+    assert "this node is a replica" not in other.log().rpartition(" starts on ")[2]
+    await holder.kill()
+    await until_value(partial(holders, other), {IMAGE: [other.directory.name]}.__eq__, timeout=60)
+
+
+@pytest.mark.parametrize("lose", [Path.unlink, partial(write, text="damaged")])
+async def test_its_host_is_a_holder_again_after_it_has_lost_its_catalog(
+    hosts: Hosts, image: Image, lose: Callable[[Path], object]
 ) -> None:
     """It stands in for the first node of the placement, which has no room."""
     other, holder = await with_one_replica(hosts, image)
     await command(other, "images", IMAGE, "--remove")
     await other.until_status(lambda status: not status["cache"]["pinned_bytes"])
-    await hosts.run(other.directory.name, "config", "set", "cache-size", "1MB")
-    await other.until_status(lambda status: status["cache"]["limit_bytes"] == 10**6)
+    await leave_no_room(hosts, other)
     await imported(holder, image.layout, IMAGE, "--replicas=1")
     await holder.terminate()
-    write(holder.directory / "data" / "catalog" / "entries.json", "damaged")
+    lose(holder.directory / "data" / "catalog" / "entries.json")
     await holder.start()
     assert await until_holders(other, 1) == [holder.directory.name]
 
