@@ -36,7 +36,7 @@ from eagle_node.cli.node_api import (
     running_node,
 )
 from eagle_node.cli.output import Exit, report
-from eagle_node.cli.service import has_service
+from eagle_node.cli.service import how_to_start
 from eagle_node.common.dial import DialPolicy, DnsError, NamedBy, Resolver
 from eagle_node.common.errors import EagleError, Finding, Level, Unavailable, error, ok, warning
 from eagle_node.common.files import read_findings
@@ -46,7 +46,7 @@ from eagle_node.common.net import Address, address_of, error_text, is_host_local
 from eagle_node.common.tasks import RateLimit
 from eagle_node.common.text import format_size
 from eagle_node.config.config import PUBLIC_HUB, Config
-from eagle_node.config.load import load, run_command, service_file
+from eagle_node.config.load import load, service_file
 from eagle_node.config.values import RegistryConfig, Role
 from eagle_node.hub.names import MIRROR_PATH, hubs_of, mirror_path
 from eagle_node.proxy.tls_intercept import InterceptPolicy
@@ -130,7 +130,7 @@ def _is_of_another_user(config: Config) -> bool:
 async def _check_as_other_user(config: Config, *, runtimes: bool) -> list[Finding]:
     """The checks that need none of the node's files and no runtime's socket."""
     address = own_address(config, "api")
-    findings = [warning("node", f"no node listens on {address}", _how_to_start())]
+    findings = [warning("node", f"no node listens on {address}", _how_to_start(config))]
     if tcp_listeners(address):
         findings = await _ask_node(config)
     closed = [each.name for each in config.registry if not _can_read_files(each)]
@@ -360,12 +360,12 @@ async def _connects(what: str, address: Address) -> Finding:
 async def check_status(config: Config, running: RunningNode | None) -> list[Finding]:
     """The running node's readiness, problems and members."""
     if running is None:
-        return [warning("node", f"no node runs on {config.data_dir}", _how_to_start())]
+        return [warning("node", f"no node runs on {config.data_dir}", _how_to_start(config))]
     return await _ask_node(config)
 
 
-def _how_to_start() -> str:
-    return f"start it: {'systemctl start eagle-node' if has_service() else run_command()}"
+def _how_to_start(config: Config) -> str:
+    return f"start it: {how_to_start(has_key=config.cluster_key_file is not None)}"
 
 
 async def _ask_node(config: Config) -> list[Finding]:
@@ -439,7 +439,9 @@ def _by_mirror_url(
     """The runtimes by the node's address that they use, or else should use."""
     urls = [f"http://{each}" for each in proxy_addresses(config)]
     if config.mirror_address is not None:
-        urls += [f"http://{config.mirror_address}", *ports.UNPRIVILEGED_URLS]
+        is_serving = bool(tcp_listeners(own_address(config, "proxy")))
+        urls.insert(len(urls) if is_serving else 0, f"http://{config.mirror_address}")
+        urls += ports.UNPRIVILEGED_URLS
     groups: dict[str, list[Runtime]] = {}
     for runtime in runtimes:
         groups.setdefault(ports.url_in_use(files, [runtime], urls), []).append(runtime)

@@ -325,6 +325,8 @@ class _Host:
         if is_running and has_id and not self._has_changed:
             return True
         command = shlex.join(["eagle-node", "run", "--config", str(self.files.path)])
+        if not is_running and self.files.path == SERVICE_FILE and service.is_masked():
+            command = service.how_to_start(has_key=True)
         print(f"{'restart' if is_running else 'start'} the node of this host: {command}")
         return False
 

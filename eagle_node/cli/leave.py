@@ -80,11 +80,13 @@ def uninstall(arguments: argparse.Namespace) -> Exit:
         return Exit.OK
     _end_membership(files, config)
     try:
-        _delete_data(config.data_dir)
+        has_other_files = _delete_data(config.data_dir)
         for path in map(files.drop_in, (INIT_FILE, SET_FILE)):
             _delete(path)
     except OSError as error:
         raise write_error(error) from error
+    if has_other_files:
+        _keep_naming(files, config.data_dir)
     with suppress(OSError):  # the operator has files there
         files.drop_in(INIT_FILE).parent.rmdir()
     print("all is taken back; the program itself goes with its package")
@@ -154,7 +156,8 @@ def _release_runtimes(files: ConfigFiles, config: Config, *, assume_yes: bool) -
     if left:
         print(
             f"left to do: {'; '.join(left)}, and this command again; or add --yes. Until then the "
-            "node keeps running, because it is an HTTPS proxy"
+            "node keeps running, because it is an HTTPS proxy. The runtimes' files are restored "
+            "already; to keep the node instead, repeat your eagle-node mirror install"
         )
     return not left
 
@@ -210,14 +213,25 @@ def _stop(files: ConfigFiles, config: Config) -> None:
         time.sleep(0.1)
 
 
-def _delete_data(data_dir: Path) -> None:
-    """Raises `OSError`.
+def _keep_naming(files: ConfigFiles, data_dir: Path) -> None:
+    """A purge looks for the service's files in ``data-dir``. It keeps their owner, if any are left.
+
+    The next system user would otherwise get that id, and could read them.
+    """
+    with suppress(UsageError):
+        if data_dir not in (Config().data_dir, files.load().data_dir):
+            files.plan(INIT_FILE, {"data-dir": str(data_dir)})
+            files.write()
+
+
+def _delete_data(data_dir: Path) -> bool:
+    """Returns whether files are left. Raises `OSError`.
 
     Other directories stay, such as a blob store or a mount. A data directory with another name than
     the program's may also hold others' files, so it loses only the cache.
     """
     if not is_directory(data_dir):
-        return
+        return False
     delete_cache(data_dir / "cache")
     if data_dir.name == "eagle-node":
         for path in (*data_dir.glob("catalog/*"), *data_dir.iterdir()):
@@ -228,6 +242,7 @@ def _delete_data(data_dir: Path) -> None:
     has_more = any(files for _, _, files in data_dir.walk())
     rest = "; delete its other files yourself" if has_more else ""
     print(f"{data_dir}: the cache is deleted{rest}")
+    return has_more
 
 
 def _delete(path: Path) -> None:

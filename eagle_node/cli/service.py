@@ -11,7 +11,7 @@ from pathlib import Path
 
 from eagle_node.common.errors import EagleError, StartError
 from eagle_node.common.files import is_directory
-from eagle_node.config.load import SERVICE_FILE
+from eagle_node.config.load import SERVICE_FILE, run_command
 from eagle_node.security.cluster_key import SERVICE_USER
 
 UNIT = "eagle-node.service"
@@ -19,10 +19,28 @@ _SOCKET_UNIT = "eagle-node.socket"
 
 
 def has_service() -> bool:
-    """Whether systemd runs (sd_booted(3)) and knows the unit."""
+    """Whether systemd runs and can start the unit."""
+    return _load_state() == "loaded"
+
+
+def is_masked() -> bool:
+    """Whether an operator has forbidden systemd to start the unit."""
+    return _load_state() == "masked"
+
+
+def _load_state() -> str:
+    """Empty unless systemd runs (sd_booted(3))."""
     if not is_directory(Path("/run/systemd/system")):
-        return False
-    return _systemctl("show", "--value", "--property=LoadState").stdout.strip() == "loaded"
+        return ""
+    return _systemctl("show", "--value", "--property=LoadState").stdout.strip()
+
+
+def how_to_start(*, has_key: bool) -> str:
+    """The command that starts this host's node; the service also after a reboot."""
+    start = "systemctl enable --now eagle-node" if has_key else "eagle-node init or join"
+    if is_masked():
+        return f"systemctl unmask eagle-node, and then {start}"
+    return start if has_service() else run_command()
 
 
 def has_service_with_own_user() -> bool:

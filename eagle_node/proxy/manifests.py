@@ -32,7 +32,7 @@ from eagle_node.proxy.blobs import (
     none_match_fails,
 )
 from eagle_node.proxy.logins import Client, Logins
-from eagle_node.proxy.pulls import Pulls
+from eagle_node.proxy.pulls import Pulls, is_check
 from eagle_node.registry.authorization import AuthorizationCache, AuthorizationKey, ManifestQuery
 from eagle_node.registry.credentials import Credentials
 from eagle_node.registry.documents import DocumentQuery, Page
@@ -163,7 +163,7 @@ class ManifestHandler(Struct, frozen=True):
     metrics: Metrics
     pulls: Pulls
     on_manifest: Callable[[ManifestQuery, Digest | None, ManifestContent], None]
-    """Called for each served manifest. The content is empty for a HEAD."""
+    """Called for each manifest that a client pulls. The content is empty for a HEAD."""
     _stale: set[str] = set()
     """The registries whose last response was stale."""
 
@@ -186,7 +186,8 @@ class ManifestHandler(Struct, frozen=True):
             headers = _headers(manifest)
             content = manifest_content(manifest.body) if is_get else ManifestContent()
             progress.add_manifest(digest, content)
-            self.on_manifest(query, digest, content)
+            if not is_check(request):
+                self.on_manifest(query, digest, content)
             if digest is not None and none_match_fails(request, digest):
                 return web.Response(status=304, headers=headers)
             if not is_get:

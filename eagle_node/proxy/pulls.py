@@ -201,7 +201,7 @@ class Pulls:
         client = _client(request)
         repository = image.repository
         reference = image.reference
-        if client[1] == CHECK_AGENT:
+        if is_check(request):
             yield ResponseProgress(self._metrics, Pull("", repository, client))
             return
         pull = self._find(client, repository, reference)
@@ -371,6 +371,11 @@ def _is_unsigned(error: EagleError, reference: str) -> bool:
     """Whether a client has looked for an image's signatures or referrers, and there are none."""
     is_absent = isinstance(error, Denied) and error.status == 404
     return is_absent and REFERRERS_TAG.fullmatch(reference) is not None
+
+
+def is_check(request: web.BaseRequest) -> bool:
+    """Whether ``doctor`` or ``mirror check`` has sent it. That is no pull."""
+    return _client(request)[1] == CHECK_AGENT
 
 
 def _client(request: web.BaseRequest) -> tuple[str, str]:

@@ -91,8 +91,8 @@ async def check_node(url: str) -> Finding:
             return error("node", text, f"restart it ({RESTARTS[None].command}), and read its log")
         text = f"no node answers at {url}: {failure}, so runtimes pull from the registries"
         remedy = (
-            f"start it ({run_command()}, or: systemctl start eagle-node); if it listens elsewhere: "
-            "eagle-node mirror install --proxy URL"
+            f"start it ({run_command()}, or: systemctl enable --now eagle-node); if it listens "
+            "elsewhere: eagle-node mirror install --proxy URL"
         )
         if url == DEFAULT_PROXY and not (await check_node(UNPRIVILEGED_PROXY)).remedy:
             remedy = (

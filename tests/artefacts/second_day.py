@@ -180,6 +180,7 @@ async def _check_refused_removal(host: Machine) -> None:
     )
     refusal = await host.refuses(*APT, "purge", NAME)
     assert "run first: eagle-node uninstall" in refusal, refusal
+    assert "to keep the node instead" in refusal, refusal
     await host.run("docker", "pull", f"{REGISTRY}/team/app:tag-1")
     assert await host.run("docker", "ps", "--format={{.Names}}") == "work\n"
     await host.run("docker", "rm", "--force", "work")

@@ -337,7 +337,7 @@ async def _check_run_as_root(host: Machine) -> None:
     """It would serve without the service's key, and leave files that the service cannot use."""
     await host.run("systemctl", "stop", NAME)
     advice = await host.run("sh", "-c", "eagle-node doctor || true")
-    assert f"start it: systemctl start {NAME}" in advice, advice
+    assert f"start it: {NAME} init or join" in advice, advice
     assert "is that of the service" in await host.refuses("timeout", "20", "eagle-node", "run")
     await _restarts(host)
 
@@ -425,6 +425,12 @@ async def _check_removal(host: Machine, deb: Path) -> None:
     assert links == "", f"a removal leaves it enabled: {links}"
     await host.run("apt-get", "install", "--yes", f"/root/{deb.name}", timeout=300)
     assert "disabled" in await host.refuses("systemctl", "is-enabled", NAME)
+    advice = await host.run("sh", "-c", "eagle-node doctor || true")
+    assert f"start it: systemctl enable --now {NAME}" in advice, advice
+    assert "does not name http://127.0.0.1:14302" not in advice, advice
+    await host.run("systemctl", "mask", NAME)
+    assert f"systemctl unmask {NAME}" in await host.run(NAME, "init")
+    await host.run("systemctl", "unmask", NAME)
     await host.run("apt-get", "purge", "--yes", NAME, timeout=300)
     left = [path for path in PURGED if (host.root / path).exists()]
     assert not left, f"a purge leaves {left}"

@@ -18,14 +18,19 @@ from eagle_node.common.errors import Finding, error, warning
 from eagle_node.common.net import Address
 from eagle_node.config.config import Config
 from eagle_node.config.values import RegistryConfig
+from eagle_node.runtimes.check import check_upstream
+from eagle_node.runtimes.system_files import Runtime
 from tests.support import http
 from tests.support.certificates import issue
 from tests.support.fake_node import FakeNode
+from tests.support.images import random_image
 from tests.support.node import EAGLE_NODE
 from tests.support.origin import scripted_origin
 from tests.support.process import CommandFailed, run
+from tests.support.pulls import REPOSITORY, pull_image
 from tests.support.registry import docker_registry
-from tests.support.site import scripted_site
+from tests.support.site import scripted_site, site
+from tests.support.waiting import until_value
 
 DOCTOR = (*EAGLE_NODE, "doctor", "--no-runtimes", "--only-configured-registries")
 CLOSED = Address("127.0.0.1", 9)
@@ -153,3 +158,22 @@ async def test_a_registry_that_fails_is_a_warning_while_its_mirror_answers() -> 
     assert [each.level for each in findings] == ["ok", "warning"]
     assert findings[1].text.endswith("only what its mirrors have can be pulled")
     assert [each.level for each in await check(closed, mirror=(mirror,))] == ["error", "error"]
+
+
+async def test_its_request_for_an_image_is_not_the_last_pull(tmp_path: Path) -> None:
+    image = random_image(tmp_path / "image", [1000])
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a")
+
+        async def last_pulled_s() -> float:
+            (row,) = (await node.api("/v1/images"))["images"]
+            return float(row["last_pulled_s"])
+
+        await pull_image(node, image)
+        await node.until_cached(len(image.blobs))
+        before = await until_value(last_pulled_s, lambda age_s: age_s > 1)
+        found = await check_upstream(
+            Runtime.CONTAINERD, node.proxy_url, here.registry.name, f"{REPOSITORY}:latest", ()
+        )
+        assert "from the registry" in found.text
+        assert await last_pulled_s() >= before

@@ -8,6 +8,7 @@ import shutil
 import signal
 import stat
 import time
+import tomllib
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
@@ -714,6 +715,19 @@ async def test_uninstall_deletes_only_the_nodes_files(hosts: Hosts, name: str) -
     assert "delete its other files yourself" in await hosts.run("a", "uninstall")
     assert (own.exists(), state.exists()) == (False, name == "shared")
     assert all(each.exists() for each in foreign)
+
+
+async def test_uninstall_keeps_the_name_of_a_data_directory_with_files(hosts: Hosts) -> None:
+    """The package's purge keeps the owner of those files."""
+    left = write(hosts.config("a").parent / "disk" / "permissions.key", "secret")
+    await hosts.run("a", "config", "set", "data-dir", str(left.parent))
+    await hosts.run("a", "config", "set", "cache-size", "1GB")
+    await hosts.run("a", "uninstall")
+    (drop_in,) = hosts.config("a").parent.glob("conf.d/*")
+    assert tomllib.loads(drop_in.read_text()) == {"data-dir": str(left.parent)}
+    left.unlink()
+    await hosts.run("a", "uninstall")
+    assert not drop_in.parent.exists()
 
 
 async def test_a_host_whose_members_do_not_answer_is_not_the_last_one(hosts: Hosts) -> None:
