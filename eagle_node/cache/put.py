@@ -11,7 +11,7 @@ from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.window import Reading
 from eagle_node.common.errors import DiskFailure, EagleError, NoSpace, Unavailable
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import Digest, Origin
+from eagle_node.common.values import IMPORTED, Digest, Origin
 
 log = logging.getLogger(__name__)
 _STEP = 4 << 20
@@ -111,14 +111,27 @@ async def _write_missing(file: BlobFile, part: ByteRange, data: memoryview) -> N
             await file.run(writer.write, data[writer.offset - part.start :][: writer.left])
 
 
-async def copy_external(cache: BlobCache, digest: Digest, origin: Origin) -> None:
-    """Give a replica that only another program's store has a copy in the cache's own files.
+async def put_replica(cache: BlobCache, digest: Digest, size: int) -> None:
+    """Give an imported blob a copy in the cache's own files, if that needs no download.
 
+    It may be in another program's store. Or it is empty, and no pull has asked for it.
     Raises as `put_stream` does.
     """
-    if cache.has_own_copy(digest) or (handle := await cache.open(digest)) is None:
+    if cache.has_own_copy(digest):
         return
-    source = handle.file
+    if not size:
+        await put_stream(cache, digest, 0, IMPORTED, _read_nothing)
+    elif (handle := await cache.open(digest)) is not None:
+        with handle:
+            await _copy(cache, handle.file)
+
+
+async def _read_nothing(_count: int) -> bytes:
+    return b""
+
+
+async def _copy(cache: BlobCache, source: BlobFile) -> None:
+    digest = source.digest
     offset = 0
 
     async def read(count: int) -> bytes:
@@ -131,5 +144,4 @@ async def copy_external(cache: BlobCache, digest: Digest, origin: Origin) -> Non
         offset += count
         return bytes(data)
 
-    with handle:
-        await put_stream(cache, digest, source.size, origin, read)
+    await put_stream(cache, digest, source.size, IMPORTED, read)

@@ -11,12 +11,14 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
+from functools import reduce
 from pathlib import PurePosixPath
 from typing import Any
 from urllib.parse import parse_qs
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from eagle_node.catalog.catalog import Catalog, Imported
 from eagle_node.catalog.contents import descriptor_of, subject_of
@@ -65,16 +67,18 @@ class CatalogIndex:
         self._hubs = hubs
         self._images: Mapping[Repository, _ByReference] = {}
         self._models: Mapping[tuple[str, str], _ByReference] = {}
+        self._at_commit: Mapping[tuple[str, str, str], list[Imported]] = {}
         catalog.on_change.append(self._rebuild)
 
     def _rebuild(self) -> None:
         """Imports on both sides of a partition may contradict each other.
 
-        Of two spellings of a model's name, the later one counts. Of two imports of a commit, it is
-        the one with more files: a client would not notice that some are missing.
+        Of two spellings of a model's name, the later one counts. A commit has the files of all its
+        imports: a client would not notice that some are missing.
         """
         images = defaultdict[Repository, _ByReference](dict)
         models = defaultdict[tuple[str, str], _ByReference](dict)
+        at_commit = defaultdict[tuple[str, str, str], list[Imported]](list)
         for each in sorted(self._catalog.imported.values(), key=lambda each: each.version):
             if not is_model(each.name):
                 image = parse_image(each.name, default_registry=DOCKER_HUB)
@@ -82,12 +86,14 @@ class CatalogIndex:
                 continue
             model = parse_model(each.name)
             if (hub := self._hubs.get(model.repository.hub)) is not None:
-                revisions = models[_model_key(hub.registry, hub.prefix, model.repository.path)]
-                earlier = revisions.get(each.content.commit, each)
-                revisions[model.revision] = each
-                revisions[each.content.commit] = max(each, earlier, key=_file_count)
+                key = _model_key(hub.registry, hub.prefix, model.repository.path)
+                models[key][model.revision] = each
+                at_commit[*key, each.content.commit].append(each)
+        for (server, path, commit), imports in at_commit.items():
+            models[server, path][commit] = reduce(_with_files_of, imports)
         self._images = dict(images)
         self._models = dict(models)
+        self._at_commit = dict(at_commit)
 
     def images_in(self, repository: Repository) -> _ByReference:
         """Those of a registry's repository."""
@@ -108,8 +114,7 @@ class CatalogIndex:
             found = self.images_in(blob.repository).values()
         elif self._models and (path := repository_path_of_file(blob.url_path)):
             commit = blob.url_path.removeprefix(f"/{path}/resolve/").partition("/")[0]
-            revisions = self._models.get(_model_key(blob.registry, "", path), {}).values()
-            found = (each for each in revisions if each.content.commit == commit)
+            found = self._at_commit.get((*_model_key(blob.registry, "", path), commit), ())
         return [each for each in found if blob.digest in each.content.blobs]
 
     def blobs_of(self, imported: Imported) -> list[BlobRef]:
@@ -129,8 +134,12 @@ class CatalogIndex:
         ]
 
 
-def _file_count(imported: Imported) -> int:
-    return len(imported.content.files)
+def _with_files_of(imported: Imported, later: Imported) -> Imported:
+    if later.id == imported.id:
+        return imported
+    files = imported.content.files | later.content.files
+    blobs = imported.content.blobs | later.content.blobs
+    return replace(imported, content=replace(imported.content, files=files, blobs=blobs))
 
 
 def _model_key(server: str, prefix: str, path: str) -> tuple[str, str]:

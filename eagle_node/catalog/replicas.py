@@ -20,7 +20,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.put import copy_external
+from eagle_node.cache.put import put_replica
 from eagle_node.catalog.answers import CatalogIndex
 from eagle_node.catalog.catalog import Catalog, Imported
 from eagle_node.catalog.exchange import Exchange, Members, Node, add_document, ask_each
@@ -118,6 +118,7 @@ class Replicas:
         self._cache = manager.cache
         self._tasks = TaskSet()
         self._woken = asyncio.Event()
+        self._may_adopt = asyncio.Event()
         self._one_copy = asyncio.Lock()
         self._wanted: dict[Digest, Imported] = {}
         """For each content, the import that states the most replicas."""
@@ -135,6 +136,7 @@ class Replicas:
         self._shortages: dict[Digest, str] = {}
         catalog.on_change.append(self._follow_catalog)
         self._cache.on_damage.append(lambda *_: self.wake())
+        self._cache.on_commit.append(self._note_commit)
         self._follow_catalog()
 
     def add_to(self, app: web.Application) -> None:
@@ -144,8 +146,10 @@ class Replicas:
 
     def wake(self) -> None:
         """The members or the cache have changed."""
-        if self._wanted or self._catalog.held:
+        if self._catalog.held:
             self._woken.set()
+        if self._wanted:
+            self._may_adopt.set()
 
     async def count(self, imports: Iterable[Imported]) -> dict[Digest, list[Node]]:
         """The nodes that say that they have a whole replica of each content."""
@@ -196,11 +200,11 @@ class Replicas:
         async with self._tasks:
             while not has_joined():  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
+            self._tasks.spawn(self._adopt_cached(), name="cached imports", essential=True)
             while True:
                 if self._woken.is_set():
                     self._woken.clear()
                     self._due.clear()
-                    await self._hold_what_nobody_holds()
                 for content in self._catalog.held:
                     if monotonic() >= self._due.get(content, 0.0):
                         pause_s = await self._look_after(content)
@@ -208,21 +212,6 @@ class Replicas:
                 await asyncio.sleep(_POLL_S)  # members change in bursts
                 times = [self._due.get(each, 0.0) - monotonic() for each in self._catalog.held]
                 await wait_for_event(self._woken, min(times, default=None))
-
-    async def _hold_what_nobody_holds(self) -> None:
-        """The last holder may have died, or lost its catalog. The cache would evict its copy.
-
-        Only the `likely_holders` ask, because thousands of other nodes may have it cached too.
-        """
-        candidates = []
-        for content, imported in self._wanted.items():
-            if content not in self._catalog.held and self._is_whole(content):
-                if self._members.own_id in {n.id for n in self.finder.likely_holders(imported)}:
-                    candidates.append(imported)
-                await asyncio.sleep(0)  # a large cluster takes a millisecond for each
-        for content, holders in (await self.count(candidates)).items():
-            if not holders:
-                self._hold(content)
 
     async def _look_after(self, content: Digest) -> float:
         """Returns the seconds after which it is due again."""
@@ -289,6 +278,39 @@ class Replicas:
             return self._holdings()
         return await self._members.ask(node.address, "holdings", Holdings)
 
+    # As a node that has pulled a content
+
+    async def _adopt_cached(self) -> None:
+        """Become a holder of each cached content that has none. The cache would evict it.
+
+        The last holder may have died, or lost its catalog.
+        """
+        while True:
+            await self._may_adopt.wait()
+            self._may_adopt.clear()
+            for content, holders in (await self.count(await self._adoptable())).items():
+                if not holders:
+                    self._hold(content)
+            await asyncio.sleep(_POLL_S)  # members and blobs change in bursts
+
+    async def _adoptable(self) -> list[Imported]:
+        """Only the `likely_holders` adopt, because thousands of nodes may have a content cached."""
+        found = []
+        for content, imported in self._wanted.items():
+            if content not in self._catalog.held and self._has_pulled(imported):
+                if self._members.own_id in {n.id for n in self.finder.likely_holders(imported)}:
+                    found.append(imported)
+                await asyncio.sleep(0)  # a large cluster takes a millisecond for each
+        return found
+
+    def _has_pulled(self, imported: Imported) -> bool:
+        blobs = imported.content.blobs.items()
+        return all(self._cache.is_whole(digest) for digest, size in blobs if size)
+
+    def _note_commit(self, digest: Digest) -> None:
+        if self._cache.origins.came_from(digest, [IMPORTED]):
+            self._may_adopt.set()
+
     # As a node that is asked
 
     def _holdings(self) -> Holdings:
@@ -333,8 +355,9 @@ class Replicas:
                         await self._cache.space.drop_unreadable(blobs)
                     self._cache.space.check_room(blobs)
                     for blob in self.finder.index.blobs_of(imported):
-                        await self._manager.fetch(blob, ANONYMOUS)
-                        await copy_external(self._cache, blob.digest, IMPORTED)
+                        if size := blobs[blob.digest]:
+                            await self._manager.fetch(blob, ANONYMOUS)
+                        await put_replica(self._cache, blob.digest, size)
                     if missing := missing_blobs(self._cache, blobs):
                         raise Unavailable(f"its cache has not kept {missing[0]}")
                     await self._cache.space.sync(blobs)

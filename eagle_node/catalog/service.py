@@ -18,7 +18,7 @@ from msgspec import Struct
 from eagle_node.api import schema
 from eagle_node.api.server import ApiError
 from eagle_node.cache.cache import BlobCache
-from eagle_node.cache.put import copy_external, put_stream, repair_from_stream
+from eagle_node.cache.put import put_replica, put_stream, repair_from_stream
 from eagle_node.catalog.catalog import Catalog, Imported
 from eagle_node.catalog.contents import (
     check_content,
@@ -125,7 +125,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
             try:
                 self._check_room(blobs)
                 await self._receive(body, blobs, added)
-                await self._require_all(body, blobs)
+                await self._require_all(blobs)
                 await self.cache.space.sync(blobs)
                 await self.catalog.add(contents, count)
             finally:  # a caller may also go away just after the catalog has changed
@@ -174,11 +174,9 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 added.append(digest)
                 await put_stream(self.cache, digest, size, IMPORTED, body.readexactly)
 
-    async def _require_all(self, body: StreamReader, blobs: Mapping[Digest, int]) -> None:
+    async def _require_all(self, blobs: Mapping[Digest, int]) -> None:
         for digest, size in blobs.items():
-            if not size and not self.cache.has_own_copy(digest):  # no pull downloads an empty file
-                await put_stream(self.cache, digest, 0, IMPORTED, body.readexactly)
-            await copy_external(self.cache, digest, IMPORTED)
+            await put_replica(self.cache, digest, size)
             if missing_blobs(self.cache, [digest]):
                 raise ApiError(f"the cache of this node lacks {digest}", status=404)
             if self.cache.size(digest) != size:

@@ -120,9 +120,9 @@ def _require_other_replicas(config: Config) -> None:
     if names := asyncio.run(_held_only_here(config)):
         more = f" and of {len(names) - 1} more" if len(names) > 1 else ""
         raise EagleError(
-            f"this host has the only live replica of {names[0]}{more}, so nothing was changed; "
-            "make another (eagle-node import NAME --replicas 2), or stop the node first to give it "
-            "up"
+            f"this host has the only live replica of {names[0]}{more}, or what is left of it, so "
+            "nothing was changed; make another (eagle-node import NAME --replicas 2), or give it "
+            "up: eagle-node images NAME --remove, or stop the node first"
         )
 
 

@@ -106,7 +106,7 @@ def _print_kept(kept: _Kept) -> None:
 
 
 def _some(names: Sequence[str]) -> str:
-    return printable(format_names(names))
+    return printable(format_names(names, limit=5))
 
 
 async def record_removal(config: Config, node_ids: Sequence[str]) -> None:

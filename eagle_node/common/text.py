@@ -65,7 +65,6 @@ _AUTHORIZATION = re.compile(
 _JOIN_TOKEN = re.compile(r"\b(eagle1-)[\w-]{64,}+")
 """No host name is as long (RFC 1035 section 2.3.4)."""
 _known: dict[str, None] = {}
-_MAX_NAMES = 3
 
 
 def is_secret_parameter(name: str) -> bool:
@@ -197,10 +196,10 @@ def format_size(count: float) -> str:
     return f"{count:.1f} TiB"
 
 
-def format_names(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str], limit: int = 3) -> str:
     """The first few, and the number of the rest: ``a, b, c and 1,200 more``."""
-    listed = ", ".join(names[:_MAX_NAMES])
-    rest = len(names) - _MAX_NAMES
+    listed = ", ".join(names[:limit])
+    rest = len(names) - limit
     return f"{listed} and {rest:,} more" if rest > 0 else listed
 
 

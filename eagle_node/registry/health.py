@@ -10,6 +10,7 @@ import email.utils
 import math
 import re
 from collections.abc import Mapping
+from datetime import UTC, datetime
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -31,7 +32,7 @@ from eagle_node.common.tasks import Clock, monotonic
 from eagle_node.common.values import BoundedDict
 from eagle_node.registry.credentials import Credentials, salted_hash
 
-MAX_WAIT_S = 3600
+MAX_WAIT_S = 3600.0
 """Limits ``Retry-After``, so that one header cannot block a registry for days."""
 FORGET_S = 600.0
 """A failure is reported for this long, so that a mistyped name disappears from the status."""
@@ -242,7 +243,7 @@ class RegistryHealth:
 
     def _limit(self, key: tuple[str, bytes], wait_s: int | None, error: EagleError) -> None:
         if wait_s:
-            self._limits.set(key, error, ttl_s=wait_s)
+            self._limits.set(key, error, ttl_s=min(wait_s, MAX_WAIT_S))
 
 
 def _key(registry: str, credentials: Credentials, quota: str = "") -> tuple[str, bytes]:
@@ -326,18 +327,18 @@ def pull_remedy(error: EagleError, *, login_remedy: str) -> str:
 def parse_retry_after(value: str, date: str = "") -> int | None:
     """The seconds of ``Retry-After`` (RFC 9110 section 10.2.3); None if it is invalid.
 
-    A date counts from the response's ``date``, because this host's clock may differ.
+    A date counts from the response's ``date``, if it has one: this host's clock may differ.
     """
     value = value.strip()
     if value.isascii() and value.isdecimal():
-        return min(int(value[:9]), MAX_WAIT_S)
+        return int(value[:9])
     try:
         until = email.utils.parsedate_to_datetime(value)
-        since = email.utils.parsedate_to_datetime(date)
+        since = email.utils.parsedate_to_datetime(date) if date else datetime.now(UTC)
         wait_s = (until - since).total_seconds()
     except (ValueError, TypeError, OverflowError):
         return None
-    return min(max(int(wait_s), 0), MAX_WAIT_S)
+    return max(int(wait_s), 0)
 
 
 _VALUE = re.compile(r"\s*([0-9]{1,9})(?:\D.*?\bw=([0-9]{1,9}))?")

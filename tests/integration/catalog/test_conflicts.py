@@ -17,15 +17,16 @@ COMMIT = "c" * 40
 
 
 async def import_apart(hosts: Hosts, earlier: tuple[Path, str], later: tuple[Path, str]) -> Node:
-    """Returns a node that has both names."""
+    """Returns a node once both have both imports."""
     first, second = await hosts.cluster("a", "b")
     await second.terminate()
-    await imported(first, *earlier, "--replicas=1")
+    await imported(first, *earlier)
     await first.terminate()
     await second.start()
-    await imported(second, *later, "--replicas=1")
+    await imported(second, *later)
     await first.start()
-    await until_value(partial(holders, second), lambda names: len(names) == 2, timeout=60)
+    replicated = {name: ["a", "b"] for _, name in (earlier, later)}
+    await until_value(partial(holders, second), replicated.__eq__, timeout=60)
     return second
 
 
@@ -40,12 +41,13 @@ async def test_of_two_spellings_the_later_counts_and_both_are_removed(tmp_path: 
         assert await holders(node) == {}
 
 
-async def test_a_part_of_a_commit_does_not_hide_its_other_files(tmp_path: Path) -> None:
-    whole = write(tmp_path / "whole" / "snapshots" / COMMIT / "config.json", "{}").parent
-    part = write(tmp_path / "part" / "snapshots" / COMMIT / "config.json", "{}").parent
-    write(whole / "weights", "weights")
+async def test_a_commit_has_the_files_of_both_imports(
+    tmp_path: Path,
+) -> None:
+    one = write(tmp_path / "one" / "snapshots" / COMMIT / "weights", "weights").parent
+    other = write(tmp_path / "other" / "snapshots" / COMMIT / "config.json", "{}").parent
     async with scripted_site(tmp_path) as here:
-        imports = (whole, "hf://acme/m"), (part, f"hf://acme/m@{COMMIT}")
+        imports = (one, "hf://acme/m"), (other, f"hf://acme/m@{COMMIT}")
         node = await import_apart(Hosts(here), *imports)
         client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
-        assert files_in(await client.snapshot("acme/m")) == files_in(whole)
+        assert files_in(await client.snapshot("acme/m")) == files_in(one) | files_in(other)

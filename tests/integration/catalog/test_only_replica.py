@@ -12,6 +12,7 @@ import pytest
 
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.values import Digest, digest_of
+from tests.bench.usage import until_idle
 from tests.integration.catalog.commands import command, holders, imported
 from tests.integration.cluster.hosts import Hosts
 from tests.support import MIB, http, write
@@ -149,3 +150,31 @@ async def test_a_new_holder_verifies_what_it_had_cached(hosts: Hosts, image: Ima
         file.write(b"damage")
     await imported(holder, image.layout, IMAGE, "--replicas=2")
     assert digest_of(layer_file(other, image).read_bytes()) == image.layers[0].digest
+
+
+async def test_a_model_with_an_empty_file_gets_a_holder_when_a_host_has_pulled_the_rest(
+    hosts: Hosts, tmp_path: Path
+) -> None:
+    """Each of the two other hosts has one of its files when the holder dies."""
+    for name, text in {"first": "1", "second": "2", "__init__.py": ""}.items():
+        write(tmp_path / "model" / name, text)
+    nodes = {each.directory.name: each for each in await hosts.cluster("a", "b", "c")}
+    (row,) = await imported(nodes["a"], tmp_path / "model", "hf://acme/m", "--replicas=1")
+    holder = nodes.pop(row["holders"][0])
+    one, other = nodes.values()
+
+    async def pull(node: Node, name: str) -> None:
+        answer = await http.get(f"{node.proxy_url}/hf/acme/m/resolve/main/{name}")
+        assert answer.status == 200
+
+    for node, name in ((one, "first"), (other, "second")):
+        await node.until_status(lambda status: not status["cache"]["pinned_bytes"])
+        for blob in (await node.api("/v1/blobs"))["blobs"]:
+            await http.request("DELETE", f"{node.api_url}/v1/blobs/{blob['digest']}")
+        await pull(node, name)
+    await holder.terminate()
+    await one.until_logged("(127.0.0.1) left")
+    await until_idle([one.process.pid])
+    assert await holders(one) == {"hf://acme/m": []}
+    await pull(one, "second")
+    await until_value(partial(holders, one), lambda now: bool(now["hf://acme/m"]), timeout=60)

@@ -25,7 +25,7 @@ from tests.support.certificates import issue
 from tests.support.fake_node import FakeNode
 from tests.support.images import random_image
 from tests.support.node import EAGLE_NODE
-from tests.support.origin import scripted_origin
+from tests.support.origin import NAME, scripted_origin
 from tests.support.process import CommandFailed, run
 from tests.support.pulls import REPOSITORY, pull_image
 from tests.support.registry import docker_registry
@@ -161,7 +161,7 @@ async def test_a_registry_that_fails_is_a_warning_while_its_mirror_answers() -> 
 
 
 async def test_its_request_for_an_image_is_not_the_last_pull(tmp_path: Path) -> None:
-    image = random_image(tmp_path / "image", [1000])
+    image = random_image(tmp_path / "image", [1 << 20])
     async with site(tmp_path, image=image) as here:
         node = await here.node("a")
 
@@ -173,7 +173,7 @@ async def test_its_request_for_an_image_is_not_the_last_pull(tmp_path: Path) -> 
         await node.until_cached(len(image.blobs))
         before = await until_value(last_pulled_s, lambda age_s: age_s > 1)
         found = await check_upstream(
-            Runtime.CONTAINERD, node.proxy_url, here.registry.name, f"{REPOSITORY}:latest", ()
+            Runtime.CONTAINERD, node.proxy_url, NAME, f"{REPOSITORY}:latest", ()
         )
         assert "from the registry" in found.text
         assert await last_pulled_s() >= before

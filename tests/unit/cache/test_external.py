@@ -11,9 +11,9 @@ import pytest
 
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.external import ExternalBlob, ExternalFileChanged, FileIdentity
-from eagle_node.cache.put import copy_external
+from eagle_node.cache.put import put_replica
 from eagle_node.common.ranges import ByteRange
-from eagle_node.common.values import IMPORTED, digest_of
+from eagle_node.common.values import digest_of
 from tests.support import write
 from tests.support.waiting import until
 from tests.unit.cache.builders import (
@@ -130,7 +130,7 @@ async def test_a_replica_gets_its_own_copy_which_is_never_evicted(
     path = store.add(data)
     cache.origins.set_imported({digest})
     cache.space.set_replicas([digest])
-    await copy_external(cache, digest, IMPORTED)
+    await put_replica(cache, digest, len(data))
     path.unlink()
     cache.remove_external(digest)
     cache.space.set_reserve(1 << 60)

@@ -35,7 +35,6 @@ from eagle_node.peer.protocol import (
     decode_reply,
     encode_reply,
 )
-from eagle_node.registry.health import MAX_WAIT_S
 from eagle_node.registry.names import BadName
 from tests.fuzz.examples import changed, examples
 from tests.unit.peer.examples import BLOB, FETCH
@@ -48,7 +47,7 @@ REPLIES = [
 u64 = st.integers(0, 2**64 - 1)
 texts = st.text(st.characters(categories=["L", "N"]), min_size=1, max_size=200)
 headers = st.none() | texts
-waits = st.none() | st.integers(0, MAX_WAIT_S)
+waits = st.none() | st.integers(0, 10**9 - 1)
 statuses = st.integers(400, 599)
 KEPT = (BadDigest, NoResponse, Unavailable, Unverifiable, DigestMismatch)
 errors = st.one_of(

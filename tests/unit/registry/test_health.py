@@ -86,19 +86,26 @@ def test_a_rate_limit_of_the_token_service_blocks_the_registry(health: Health) -
     [
         ("0", "", 0),
         ("120", "", 120),
-        ("99999999999", "", MAX_WAIT_S),
+        ("99999999999", "", 999999999),
         ("-5", "", None),
         ("soon", "", None),
         ("", "", None),
         ("Sat, 21 Nov 2026 10:00:30 GMT", "Sat, 21 Nov 2026 10:00:00 GMT", 30),
         ("Sat, 21 Nov 2026 10:00:00 GMT", "Sat, 21 Nov 2026 10:00:30 GMT", 0),
-        ("Sat, 21 Nov 2026 10:00:00 GMT", "", None),
+        ("Sat, 21 Nov 2026 10:00:00 GMT", "", 0),
         ("Sat, 21 Nov 2026 10:00:00 GMT", "Sat, 21 Nov 2026 10:00:00 -0000", None),
     ],
 )
 def test_both_forms_of_retry_after_are_read(value: str, date: str, wait_s: int | None) -> None:
     """RFC 9110 10.2.3; a date by the clock of the server that wrote it."""
     assert parse_retry_after(value, date) == wait_s
+
+
+def test_one_response_blocks_a_registry_for_an_hour_at_most(health: Health) -> None:
+    health.answered(NAME, ALICE, 429, {"Retry-After": "21600"})
+    with pytest.raises(Denied) as caught:
+        health.admit(NAME, ALICE)
+    assert caught.value.retry_after_s == MAX_WAIT_S
 
 
 @pytest.mark.parametrize("status", [200, 401, 404, 429, 500, 503])
