@@ -6,7 +6,7 @@ they lack the MAC of a present cluster key.
 
 Of two revisions with the same version, the one in the store stays: its command may have reported
 success already. Each write is a compare-and-swap, because a node may not have heard of that one.
-The store's also stays beside a copy with another `SharedSettings.former_key`.
+The store's also stays beside a copy that has a `SharedSettings.former_key` of its own.
 """
 
 from __future__ import annotations

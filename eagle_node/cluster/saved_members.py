@@ -88,21 +88,36 @@ class SavedMembers:
             yield warning("cluster", text, remedy)
 
     def why_alone(self, failures: Mapping[Address, JoinFailure]) -> list[Finding]:
-        """For a node that is alone: a warning if a dial of a member from the file has failed."""
-        address = min(self._unheard & failures.keys(), key=str, default=None)
-        if address is None:
+        """For a node that is alone: a warning if a saved member rejects it, or was never heard."""
+        failed = self._rejecting(failures) or self._unheard & failures.keys()
+        if (address := min(failed, key=str, default=None)) is None:
             return []
         why = failures[address]
         text = f"this node is alone: no saved member answers, such as {address} ({why.reason})"
         remedy = f"{why.remedy}; if it is the only host now, delete {self._path} and restart it"
         return [warning("cluster", text, remedy)]
 
+    def why_split(self, failures: Mapping[Address, JoinFailure]) -> list[Finding]:
+        """For a node that is not alone: a warning if it `is_rejected`.
+
+        Hosts that have missed the same rotation form a cluster that looks healthy.
+        """
+        if not self.is_rejected(failures):
+            return []
+        address = min(self._rejecting(failures), key=str)
+        why = failures[address]
+        text = f"the cluster is split: former members such as {address} reject this node"
+        return [warning("cluster", f"{text} ({why.reason})", why.remedy)]
+
     def is_rejected(self, failures: Mapping[Address, JoinFailure]) -> bool:
-        """Whether several members from the file reject this node, as after a missed rotation.
+        """Whether several saved members reject this node, as after a missed rotation.
 
         One alone proves nothing: it may be the one that has missed it.
         """
-        return sum(failures[each].is_foreign for each in self._unheard & failures.keys()) > 1
+        return len(self._rejecting(failures)) > 1
+
+    def _rejecting(self, failures: Mapping[Address, JoinFailure]) -> set[Address]:
+        return {each for each in self.addresses & failures.keys() if failures[each].is_foreign}
 
     async def load(self, own_host: str) -> None:
         """Read the file, and keep the addresses that a node at ``own_host`` may dial.

@@ -78,8 +78,11 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
             parse_registry_name(name)
 
     def is_ahead_of(self, other: SharedSettings) -> bool:
-        """Whether this is a later version of ``other``, or that has no settings."""
-        is_comparable = self.former_key == other.former_key or not other.version
+        """Whether this is a later version of ``other``, or that has no settings.
+
+        A copy without a `former_key` is surely of this cluster, so it can replace any other.
+        """
+        is_comparable = self.former_key in ("", other.former_key) or not other.version
         return is_comparable and self.version > other.version
 
     @property

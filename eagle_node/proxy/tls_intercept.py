@@ -195,8 +195,7 @@ class ConnectHandler:
         self._hello_s = hello_s
         self._resolver = Resolver()
         self._tasks = TaskSet()
-        self._failed_handshakes: set[Address] = set()
-        """The hosts whose last handshake has failed. It has been logged."""
+        self._failed_handshakes = ExpiringDict[Address, Finding](_MAX_WARNED, FORGET_S)
         self._tunnelled = ExpiringDict[Address, Finding](_MAX_WARNED, FORGET_S)
         self._clients: set[ConnectClient] = set()
 
@@ -206,8 +205,8 @@ class ConnectHandler:
         return all(client.is_idle for client in self._clients)
 
     def problems(self) -> Iterable[Finding]:
-        """The listed hosts whose last connection was tunnelled for lack of a usable CA."""
-        return self._tunnelled.values()
+        """The listed hosts whose last connection lacked a usable CA, or failed its handshake."""
+        return [*self._tunnelled.values(), *self._failed_handshakes.values()]
 
     async def check(self) -> None:
         """Log the hosts of ``--intercept-host`` that cannot be intercepted now."""
@@ -308,10 +307,10 @@ class ConnectHandler:
             await _accept_tls(client.transport, context, hello, http)
         except OSError as error:
             self._metrics.connects.labels("failed").inc()
-            self._log_failed_handshake(target, error)
+            self._note_failed_handshake(target, error)
         else:
             self._metrics.connects.labels("intercepted").inc()
-            self._failed_handshakes.discard(target)
+            self._failed_handshakes.pop(target, None)
 
     async def _read_hello(
         self, client: ConnectClient, target: Address, context: ssl.SSLContext, received: bytes
@@ -380,14 +379,13 @@ class ConnectHandler:
         self._metrics.connects.labels("refused" if status < 500 else "failed").inc()
         return status
 
-    def _log_failed_handshake(self, target: Address, error: OSError) -> None:
+    def _note_failed_handshake(self, target: Address, error: OSError) -> None:
         """Log only the first of the failures in a row."""
-        if target in self._failed_handshakes or len(self._failed_handshakes) >= _MAX_WARNED:
-            return
-        self._failed_handshakes.add(target)
-        text = "TLS handshake with a client failed for intercepted host %s: %s; %s"
+        text = f"a client's TLS handshake for {target} has failed: {_tls_reason(error)}"
         remedy = "if it does not trust the CA: eagle-node ca trust"
-        log.warning(text, target, _tls_reason(error), remedy)
+        if target not in self._failed_handshakes and len(self._failed_handshakes) < _MAX_WARNED:
+            log.warning("%s; %s", text, remedy)
+        self._failed_handshakes[target] = warning(f"HTTPS proxy for {target}", text, remedy)
 
 
 async def _accept_tls(

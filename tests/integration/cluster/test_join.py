@@ -21,6 +21,7 @@ import aiohttp
 import pytest
 
 from eagle_node.api.client import ApiClient, ApiRefused
+from eagle_node.api.schema import SHARED_SETTINGS
 from eagle_node.cli.config_files import SET_FILE, ConfigFiles
 from eagle_node.cli.rotate import record_removal
 from eagle_node.cluster.raft.timing import RaftTiming
@@ -418,6 +419,46 @@ async def test_a_backup_from_another_cluster_replaces_no_settings(hosts: Hosts) 
     copies = [node.directory / "data" for node in (first, restored)]
     await until(lambda: read_settings(copies[0]) == read_settings(copies[1]))
     assert read_settings(copies[0]).options == {"cache-size": "1GB"}
+
+
+async def test_a_backup_from_before_a_rotation_that_starts_first_replaces_no_settings(
+    hosts: Hosts,
+) -> None:
+    """Its host has the new key. The lease store is empty, so the old settings reach it first."""
+    restored, current = await hosts.cluster("a", "b")
+    data = restored.directory / "data"
+    await hosts.run("a", "config", "set", "--cluster", "cache-size", "1GB")
+    backup = {name: (data / name).read_text() for name in (FILE_NAME, "key-ids.txt")}
+    await hosts.rotate("a")
+    await hosts.run("b", "config", "set", "--cluster", "cache-size", "2GB")
+    for node in (restored, current):
+        await node.kill()
+        for path in node.directory.glob("data/raft.sqlite*"):
+            path.unlink()
+    for name, text in backup.items():
+        write(data / name, text)
+    await restored.start()
+    await restored.until_status(lambda status: SHARED_SETTINGS in str(status["cluster"]))
+    await current.start()
+    await restored.until_status(lambda x: x["cache"]["limit_bytes"] == 2 * 10**9, timeout=90)
+
+
+async def test_hosts_that_have_missed_their_removal_together_say_so_until_they_join_again(
+    hosts: Hosts,
+) -> None:
+    *staying, one, other = await hosts.cluster(*"abcde")
+    for node in (one, other):
+        await node.terminate()
+    await hosts.run("a", "remove", "d", "e")
+    await asyncio.gather(one.start(), other.start())
+    await until_converged(one, other)
+    await one.until_status(lambda status: "the cluster is split" in str(status["problems"]))
+    for node in (one, other):
+        await hosts.run(node.directory.name, "join", "--force", *await hosts.invitation("a"))
+        await node.restart()
+    await until_converged(*staying, one, other)
+    for node in (*staying, one, other):
+        assert "split" not in str((await node.status())["problems"])
 
 
 async def test_the_settings_outlast_a_new_key_on_all_hosts(hosts: Hosts) -> None:

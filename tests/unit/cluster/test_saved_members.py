@@ -9,6 +9,7 @@ import pytest
 
 from eagle_node.cluster.saved_members import SavedMembers, successors
 from eagle_node.cluster.swim.messages import Member, MemberState, RawId
+from eagle_node.cluster.swim.service import JoinFailure
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import background
 from eagle_node.config.values import JoinTarget, MdnsTarget
@@ -125,3 +126,14 @@ async def test_a_write_that_fails_is_repeated(
         saved.retry_save()
         await until(lambda: not list(saved.problems()), what="the end of the warning")
     assert (await loaded(path)).addresses == addresses(2)
+
+
+async def test_members_that_have_died_since_the_start_can_reject_a_node(tmp_path: Path) -> None:
+    """It was cut off, and they have changed their key meanwhile. Their death alone is no fault."""
+    saved = await loaded(tmp_path / "members.json")
+    saved.update(member(1), [member(number, MemberState.DEAD) for number in (2, 3)])
+    silent = dict.fromkeys(addresses(2, 3), JoinFailure("refused", "", is_foreign=False))
+    assert (saved.is_rejected(silent), saved.why_alone(silent)) == (False, [])
+    rejecting = dict.fromkeys(addresses(2, 3), JoinFailure("another key", ""))
+    assert saved.is_rejected(rejecting)
+    assert ["another key" in each.text for each in saved.why_alone(rejecting)] == [True]

@@ -28,6 +28,7 @@ from eagle_node.security.local_ca import LocalCa, create, mark_trusted, save
 from tests.support.http import Response
 from tests.support.layers import random_bytes
 from tests.support.origin import NAME
+from tests.support.waiting import until
 from tests.unit.proxy.builders import (
     RunningProxy,
     Start,
@@ -470,7 +471,9 @@ async def test_clients_that_do_not_trust_the_ca_cause_one_warning(
         _, writer = await client.proxy.tunnel(TARGET)
         with pytest.raises(ssl.SSLError):
             await writer.start_tls(trusting(new_ca()), server_hostname=NAME)
+    await until(lambda: ["ca trust" in each.remedy for each in client.proxy.problems()] == [True])
     assert (await client.send(PING)).status == 200  # after the alerts of the others
+    assert not client.proxy.problems()
     assert [NAME in each for each in caplog.messages if "ca trust" in each] == [True]
 
 
