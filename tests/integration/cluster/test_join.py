@@ -451,7 +451,6 @@ async def test_hosts_that_have_missed_their_removal_together_say_so_until_they_j
         await node.terminate()
     await hosts.run("a", "remove", "d", "e")
     await asyncio.gather(one.start(), other.start())
-    await until_converged(one, other)
     await one.until_status(lambda status: "the cluster is split" in str(status["problems"]))
     for node in (one, other):
         await hosts.run(node.directory.name, "join", "--force", *await hosts.invitation("a"))
