@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
-from functools import reduce
 from pathlib import PurePosixPath
 from typing import Any
 from urllib.parse import parse_qs
@@ -90,7 +89,10 @@ class CatalogIndex:
                 models[key][model.revision] = each
                 at_commit[*key, each.content.commit].append(each)
         for (server, path, commit), imports in at_commit.items():
-            models[server, path][commit] = reduce(_with_files_of, imports)
+            revisions = models[server, path]
+            revisions.setdefault(commit, imports[0])
+            if len({each.id for each in imports}) > 1:
+                _share_files(revisions, imports)
         self._images = dict(images)
         self._models = dict(models)
         self._at_commit = dict(at_commit)
@@ -134,12 +136,14 @@ class CatalogIndex:
         ]
 
 
-def _with_files_of(imported: Imported, later: Imported) -> Imported:
-    if later.id == imported.id:
-        return imported
-    files = imported.content.files | later.content.files
-    blobs = imported.content.blobs | later.content.blobs
-    return replace(imported, content=replace(imported.content, files=files, blobs=blobs))
+def _share_files(revisions: _ByReference, imports: Sequence[Imported]) -> None:
+    """Give the files of all these imports of one commit to each revision at that commit."""
+    files = {path: digest for each in imports for path, digest in each.content.files.items()}
+    blobs = {digest: size for each in imports for digest, size in each.content.blobs.items()}
+    content = replace(imports[0].content, files=files, blobs=blobs)
+    for revision, each in revisions.items():
+        if each.content.commit == content.commit:
+            revisions[revision] = replace(each, content=content)
 
 
 def _model_key(server: str, prefix: str, path: str) -> tuple[str, str]:

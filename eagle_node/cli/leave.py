@@ -222,6 +222,7 @@ def _keep_naming(files: ConfigFiles, data_dir: Path) -> None:
         if data_dir not in (Config().data_dir, files.load().data_dir):
             files.plan(INIT_FILE, {"data-dir": str(data_dir)})
             files.write()
+            print("note: it names data-dir only, so that a purge finds the files that are left")
 
 
 def _delete_data(data_dir: Path) -> bool:

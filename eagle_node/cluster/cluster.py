@@ -25,7 +25,7 @@ from eagle_node.cluster.lease_store import (
 )
 from eagle_node.cluster.raft.service import RaftLeases
 from eagle_node.cluster.roles import RoleHolders, candidate_of, node_metadata, role_holders
-from eagle_node.cluster.saved_members import SavedMembers
+from eagle_node.cluster.saved_members import REJOIN_OR_REMOVE, SavedMembers
 from eagle_node.cluster.swim.members import Change, MemberJoined
 from eagle_node.cluster.swim.messages import Member, MemberState
 from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
@@ -344,7 +344,7 @@ class Cluster:
             found += self._vip.problems()
             if not self._may_hold_vip():
                 text = "this node leaves it to its former cluster, whose members reject this node"
-                found.append(warning("virtual IP", text, "join that cluster again"))
+                found.append(warning("virtual IP", text, REJOIN_OR_REMOVE))
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}
             vip = str(config.vip.ip) if config.vip is not None else ""

@@ -30,6 +30,11 @@ from eagle_node.config.values import JoinTarget
 log = logging.getLogger(__name__)
 _SUCCESSORS = 4
 """So many live members are saved, and so many dead ones. Each costs a push-pull at the start."""
+REJOIN_OR_REMOVE = (
+    "on each host that has missed a rotation: eagle-node join --force ADDRESS TOKEN; for a host "
+    "that is gone for good: eagle-node remove NAME"
+)
+"""The remedy if former members reject this node."""
 
 
 class _Content(msgspec.Struct, frozen=True):
@@ -100,14 +105,15 @@ class SavedMembers:
     def why_split(self, failures: Mapping[Address, JoinFailure]) -> list[Finding]:
         """For a node that is not alone: a warning if it `is_rejected`.
 
-        Hosts that have missed the same rotation form a cluster that looks healthy.
+        Hosts that have missed the same rotation form a cluster that looks healthy. Neither side
+        knows which of them that is.
         """
         if not self.is_rejected(failures):
             return []
         address = min(self._rejecting(failures), key=str)
-        why = failures[address]
-        text = f"the cluster is split: former members such as {address} reject this node"
-        return [warning("cluster", f"{text} ({why.reason})", why.remedy)]
+        reason = failures[address].reason
+        text = f"the cluster is split: at {address}, a former member is now {reason}"
+        return [warning("cluster", text, REJOIN_OR_REMOVE)]
 
     def is_rejected(self, failures: Mapping[Address, JoinFailure]) -> bool:
         """Whether several saved members reject this node, as after a missed rotation.

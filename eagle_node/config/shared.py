@@ -80,7 +80,7 @@ class SharedSettings(Struct, frozen=True, kw_only=True):
     def is_ahead_of(self, other: SharedSettings) -> bool:
         """Whether this is a later version of ``other``, or that has no settings.
 
-        A copy without a `former_key` is surely of this cluster, so it can replace any other.
+        A copy without a `former_key` counts as one of this cluster, so it can replace any other.
         """
         is_comparable = self.former_key in ("", other.former_key) or not other.version
         return is_comparable and self.version > other.version

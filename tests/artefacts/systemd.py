@@ -337,7 +337,7 @@ async def _check_run_as_root(host: Machine) -> None:
     """It would serve without the service's key, and leave files that the service cannot use."""
     await host.run("systemctl", "stop", NAME)
     advice = await host.run("sh", "-c", "eagle-node doctor || true")
-    assert f"start it: {NAME} init or join" in advice, advice
+    assert f"start it: {NAME} init, or" in advice, advice
     assert "is that of the service" in await host.refuses("timeout", "20", "eagle-node", "run")
     await _restarts(host)
 

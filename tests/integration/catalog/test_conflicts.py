@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.integration.catalog.commands import command, holders, imported
 from tests.integration.cluster.hosts import Hosts
-from tests.support import write
+from tests.support import http, write
 from tests.support.model_clients import HuggingFace, files_in
 from tests.support.node import Node
 from tests.support.site import scripted_site
@@ -51,3 +51,5 @@ async def test_a_commit_has_the_files_of_both_imports(
         node = await import_apart(Hosts(here), *imports)
         client = HuggingFace(tmp_path / "hf", f"{node.proxy_url}/hf")
         assert files_in(await client.snapshot("acme/m")) == files_in(one) | files_in(other)
+        listed = await http.get(f"{node.proxy_url}/hf/api/models/acme/m/tree/main")
+        assert {each["path"] for each in listed.json()} == {"weights", "config.json"}

@@ -170,7 +170,8 @@ async def test_a_model_with_an_empty_file_gets_a_holder_when_a_host_has_pulled_t
     for node, name in ((one, "first"), (other, "second")):
         await node.until_status(lambda status: not status["cache"]["pinned_bytes"])
         for blob in (await node.api("/v1/blobs"))["blobs"]:
-            await http.request("DELETE", f"{node.api_url}/v1/blobs/{blob['digest']}")
+            url = f"{node.api_url}/v1/blobs/{blob['digest']}/evict"
+            assert (await http.request("POST", url, json={})).status == 200
         await pull(node, name)
     await holder.terminate()
     await one.until_logged("(127.0.0.1) left")

@@ -443,21 +443,28 @@ async def test_a_backup_from_before_a_rotation_that_starts_first_replaces_no_set
     await restored.until_status(lambda x: x["cache"]["limit_bytes"] == 2 * 10**9, timeout=90)
 
 
-async def test_hosts_that_have_missed_their_removal_together_say_so_until_they_join_again(
+async def test_both_sides_of_a_missed_rotation_warn_until_its_hosts_join_again(
     hosts: Hosts,
 ) -> None:
     *staying, one, other = await hosts.cluster(*"abcde")
     for node in (one, other):
-        await node.terminate()
-    await hosts.run("a", "remove", "d", "e")
+        await kill_and_replace_as_voter(node, staying[0])
+    await hosts.rotate("a", "--force")
     await asyncio.gather(one.start(), other.start())
-    await one.until_status(lambda status: "the cluster is split" in str(status["problems"]))
+    for node in (one, staying[0]):
+        await node.until_status(lambda x: "the cluster is split" in str(x["problems"]), timeout=90)
     for node in (one, other):
         await hosts.run(node.directory.name, "join", "--force", *await hosts.invitation("a"))
         await node.restart()
-    await until_converged(*staying, one, other)
-    for node in (*staying, one, other):
-        assert "split" not in str((await node.status())["problems"])
+    for status in await until_converged(*staying, one, other):
+        assert "split" not in str(status["problems"])
+
+
+async def kill_and_replace_as_voter(node: Node, witness: Node) -> None:
+    node_id = (await node.status())["node"]["id"]
+    await node.kill()
+    await witness.until_status(lambda x: (node.directory.name, "dead") in states(x), timeout=90)
+    await witness.until_status(lambda x: node_id not in x["cluster"]["voters"], timeout=90)
 
 
 async def test_the_settings_outlast_a_new_key_on_all_hosts(hosts: Hosts) -> None:
