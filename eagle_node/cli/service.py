@@ -37,9 +37,9 @@ def _load_state() -> str:
 
 def how_to_start(*, has_key: bool) -> str:
     """The command that starts this host's node; the service also after a reboot."""
-    start = (
-        "systemctl enable --now eagle-node" if has_key else "eagle-node init, or eagle-node join"
-    )
+    start = "eagle-node init, or eagle-node join"
+    if has_key:
+        start = "systemctl enable --now eagle-node"
     if is_masked():
         return f"systemctl unmask eagle-node, and then {start}"
     return start if has_service() else run_command()

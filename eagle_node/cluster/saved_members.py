@@ -112,7 +112,7 @@ class SavedMembers:
             return []
         address = min(self._rejecting(failures), key=str)
         reason = failures[address].reason
-        text = f"the cluster is split: at {address}, a former member is now {reason}"
+        text = f"the cluster is split: former members such as {address} are outside it ({reason})"
         return [warning("cluster", text, REJOIN_OR_REMOVE)]
 
     def is_rejected(self, failures: Mapping[Address, JoinFailure]) -> bool:
