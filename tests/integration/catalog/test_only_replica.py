@@ -13,7 +13,7 @@ import pytest
 from eagle_node.cache.files import blob_directory
 from eagle_node.common.values import Digest, digest_of
 from tests.bench.usage import until_idle
-from tests.integration.catalog.commands import command, holders, imported
+from tests.integration.catalog.commands import command, evict_all, holders, imported
 from tests.integration.cluster.hosts import Hosts
 from tests.support import MIB, http, write
 from tests.support.fleet import until_converged
@@ -168,10 +168,7 @@ async def test_a_model_with_an_empty_file_gets_a_holder_when_a_host_has_pulled_t
         assert answer.status == 200
 
     for node, name in ((one, "first"), (other, "second")):
-        await node.until_status(lambda status: not status["cache"]["pinned_bytes"])
-        for blob in (await node.api("/v1/blobs"))["blobs"]:
-            url = f"{node.api_url}/v1/blobs/{blob['digest']}/evict"
-            assert (await http.request("POST", url, json={})).status == 200
+        await evict_all(node)
         await pull(node, name)
     await holder.terminate()
     await one.until_logged("(127.0.0.1) left")

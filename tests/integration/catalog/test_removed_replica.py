@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.catalog.commands import holders, imported
+from tests.integration.catalog.commands import evict_all, holders, imported
 from tests.integration.cluster.hosts import Hosts
 from tests.support import write
 from tests.support.site import scripted_site
@@ -22,6 +22,7 @@ async def test_a_removed_host_that_joins_again_brings_its_replica_back(tmp_path:
         found = await until_value(lambda: holders(nodes["a"]), lambda x: len(x[MODEL]) == 1)
         (holder,) = found[MODEL]
         (other,) = nodes.keys() - {holder}
+        await evict_all(nodes[other])
 
         assert f"No live node has a replica of {MODEL}" in await hosts.run(other, "remove", holder)
         assert await holders(nodes[other]) == {MODEL: []}
