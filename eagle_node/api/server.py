@@ -35,7 +35,7 @@ from eagle_node.api.routes import (
 from eagle_node.api.schema import EVENT_KINDS, Health, Members, Problem, Readiness, decode
 from eagle_node.common import errors
 from eagle_node.common.errors import EagleError, UsageError
-from eagle_node.common.http_server import csrf_error
+from eagle_node.common.http_server import csrf_error, json_response
 from eagle_node.common.metrics import Metrics, accepts_gzip, choose_format
 from eagle_node.common.net import error_text
 from eagle_node.common.text import MASK, register_secret, without_secrets
@@ -85,10 +85,10 @@ def build_api(
     """
 
     async def openapi(_: web.Request) -> web.Response:
-        return _json(openapi_document())
+        return json_response(openapi_document())
 
     async def members(_: web.Request) -> web.Response:
-        return _json(Members(members=(await node.status()).cluster.members))
+        return json_response(Members(members=(await node.status()).cluster.members))
 
     async def close_events(_: web.Application) -> None:
         events.close()
@@ -151,7 +151,7 @@ async def _answer(
     document = await method(*arguments)
     if policy.access_of(request) < Access.FULL:
         document = without_names(document)
-    response = _json(document, route.status)
+    response = json_response(document, route.status)
     if route.status == HTTPStatus.ACCEPTED:
         response.headers[hdrs.LOCATION] = f"{request.path}/{document.id}"
     return response
@@ -165,13 +165,8 @@ def parse_query[Q: Struct](query: Mapping[str, str], kind: type[Q]) -> Q:
         raise UsageError(f"invalid query: {error}; see /v1/openapi.json") from error
 
 
-def _json(document: object, status: int = 200) -> web.Response:
-    body = msgspec.json.encode(document)
-    return web.Response(body=body, status=status, content_type="application/json", charset="utf-8")
-
-
 async def _healthz(_: web.Request) -> web.Response:
-    return _json(Health(healthy=True))
+    return json_response(Health(healthy=True))
 
 
 async def _readyz(node: Any, policy: AccessPolicy, request: web.Request) -> web.Response:
@@ -184,7 +179,7 @@ async def _readyz(node: Any, policy: AccessPolicy, request: web.Request) -> web.
     reasons = tuple(each.text for each in found if each.level == "error")
     readiness = Readiness(ready=not reasons, reasons=reasons, problems=shown)
     if readiness.ready:
-        return _json(readiness)
+        return json_response(readiness)
     return _problem(request, 503, "; ".join(reasons), **msgspec.to_builtins(readiness))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 from aiohttp import web
 
 from eagle_node.api.access import AccessPolicy
@@ -11,7 +10,7 @@ from eagle_node.app.parts import Parts
 from eagle_node.catalog.exchange import Exchange
 from eagle_node.catalog.replicas import Replicas
 from eagle_node.catalog.service import ImportService
-from eagle_node.common.http_server import HttpProtocol
+from eagle_node.common.http_server import HttpProtocol, json_response
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.wire import FIRST
 from eagle_node.hub.names import hubs_of
@@ -81,4 +80,4 @@ async def take_upload(
     assert isinstance(request.protocol, HttpProtocol)
     request.protocol.stream_body(request)
     imported = await required(parts, service).upload(request.content)
-    return web.Response(body=msgspec.json.encode(imported), content_type="application/json")
+    return json_response(imported)

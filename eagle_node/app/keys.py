@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import Iterator
 
-import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -14,6 +13,7 @@ from eagle_node.app.identity import advertised_host
 from eagle_node.catalog.catalog import Catalog
 from eagle_node.common import json
 from eagle_node.common.errors import Finding, Unavailable, UsageError
+from eagle_node.common.http_server import json_response
 from eagle_node.common.net import Address, is_loopback
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import rendezvous
@@ -123,8 +123,7 @@ class KeyService:
             found[node_id] = KeyHolder(id=node_id, name=name, address=member.address)
         address = Address(own.host, own.ports["peer"])
         found[own.node_id] = KeyHolder(id=own.node_id, name=self._config.name, address=address)
-        body = msgspec.json.encode(list(found.values()))
-        return web.Response(body=body, content_type="application/json")
+        return json_response(list(found.values()))
 
     async def _take_step(self, request: web.Request) -> web.Response:
         if request.match_info["node"] != self._own.node_id:

@@ -27,6 +27,7 @@ from eagle_node.catalog.catalog import MAX_BYTES, Catalog
 from eagle_node.catalog.messages import MAX_CONTENT, MAX_ENTRIES, Checksum, Entries, FromMember
 from eagle_node.common import clock, json
 from eagle_node.common.errors import EagleError, Unavailable
+from eagle_node.common.http_server import json_response
 from eagle_node.common.net import Address, error_text, peer_address, read_body
 from eagle_node.common.tasks import map_concurrently, monotonic, wait_for_event
 from eagle_node.common.text import printable
@@ -123,7 +124,9 @@ class Members(Struct, frozen=True, kw_only=True):
                 raise web.HTTPBadRequest(text="the caller has gone")
             advertised = (each.address for each in self.live() if each.id == call.sender)
             try:
-                return _json(await answer(call, next(advertised, Address(source.host, call.port))))
+                return json_response(
+                    await answer(call, next(advertised, Address(source.host, call.port)))
+                )
             except EagleError as error:
                 return web.Response(status=503, text=str(error))
 
@@ -134,13 +137,9 @@ def add_document(app: web.Application, path: str, document: Callable[[], Struct]
     """Answer a GET."""
 
     async def handle(_: web.Request) -> web.Response:
-        return _json(document())
+        return json_response(document())
 
     app.router.add_get(f"{_PREFIX}/{path}", handle)
-
-
-def _json(document: Struct) -> web.Response:
-    return web.Response(body=msgspec.json.encode(document), content_type="application/json")
 
 
 async def ask_each[T](

@@ -17,12 +17,13 @@ import re
 import resource
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import count
 from typing import Any
 
+import msgspec
 from aiohttp import typedefs, web, web_app
 
 from eagle_node.common import clock, yamux
@@ -557,6 +558,14 @@ def csrf_middleware(names: tuple[str, ...] | None) -> typedefs.Middleware:
         return await handler(request)
 
     return guard
+
+
+def json_response(
+    message: object, status: int = 200, *, headers: Mapping[str, str] | None = None
+) -> web.Response:
+    """A response with a `msgspec.Struct`, or whatever else msgspec encodes."""
+    body = msgspec.json.encode(message)
+    return web.Response(body=body, status=status, headers=headers, content_type="application/json")
 
 
 def is_json(content_type: str) -> bool:

@@ -16,6 +16,7 @@ from eagle_node.api.server import ApiError
 from eagle_node.common import ticks
 from eagle_node.common.budget import STALLED, Claim, bytes_of, current_budget
 from eagle_node.common.errors import Malformed, Unavailable
+from eagle_node.common.http_server import json_response
 from eagle_node.common.tasks import Subtasks, monotonic, wait_for_event
 from eagle_node.common.values import BoundedDict, Digest, NodeId
 from eagle_node.download.download import Download
@@ -76,21 +77,17 @@ def serve_board(
         report = decode(await request.read(), NodeReport)
         reply = board.add(report, monotonic())
         charge(report.node_id, request.remote or "")
-        return _json(reply)
+        return json_response(reply)
 
     async def rollouts(_: web.Request) -> web.Response:
-        return _json(board.rollouts(monotonic()))
+        return json_response(board.rollouts(monotonic()))
 
     async def rollout(request: web.Request) -> web.Response:
-        return _json(board.rollout(request.match_info["id"], monotonic()))
+        return json_response(board.rollout(request.match_info["id"], monotonic()))
 
     app.router.add_post(REPORT_PATH, add)
     app.router.add_get(ROLLOUTS_PATH, rollouts)
     app.router.add_get(ROLLOUTS_PATH + "/{id}", rollout)
-
-
-def _json(message: object) -> web.Response:
-    return web.Response(body=encode(message), content_type="application/json")
 
 
 class RolloutService:

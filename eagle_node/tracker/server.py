@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from eagle_node.common.dial import is_peer
 from eagle_node.common.errors import BadDigest, EagleError, Finding, Malformed, Unavailable, warning
 from eagle_node.common.expiring import ExpiringDict
-from eagle_node.common.http_server import csrf_middleware
+from eagle_node.common.http_server import csrf_middleware, json_response
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, error_text, is_loopback
 from eagle_node.common.tasks import Clock, TaskSet, monotonic, wait_for_event
@@ -516,6 +516,4 @@ def _raw_query(request: web.Request) -> str:
 
 
 def _json(message: object) -> web.Response:
-    return web.Response(
-        body=encode(message), content_type="application/json", headers=SPOKEN_HEADERS
-    )
+    return json_response(message, headers=SPOKEN_HEADERS)
