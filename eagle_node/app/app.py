@@ -432,6 +432,9 @@ def start_keeper(parts: Parts) -> Keeper:
         image = parts.images.by_name.get(name)
         return image.descriptors() if image else ()
 
+    def note_imports() -> None:
+        keeper.note_imports({name: each.id for name, each in parts.catalog.imported.items()})
+
     keeper = Keeper(
         parts.config,
         parts.manager,
@@ -447,6 +450,8 @@ def start_keeper(parts: Parts) -> Keeper:
         parts.work["keeper"] = keeper.run
         parts.key_removal.on_forgotten.append(keeper.forget)
         parts.manifests.on_tag.append(keeper.note_tag)
+        parts.catalog.on_change.append(note_imports)
+        note_imports()
     return keeper
 
 

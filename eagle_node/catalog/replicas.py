@@ -134,6 +134,8 @@ class Replicas:
         self._failures: dict[Digest, _Failure] = {}
         self._staged: list[Iterable[Digest]] = []
         self._shortages: dict[Digest, str] = {}
+        self._unheld: list[Imported] = []
+        """The imports without a live holder that this node has cached, and tries to hold."""
         catalog.on_change.append(self._follow_catalog)
         self._cache.on_damage.append(lambda *_: self.wake())
         self._cache.on_commit.append(self._note_commit)
@@ -168,6 +170,11 @@ class Replicas:
         """The imports of which this node has failed to get enough replicas."""
         for text in self._shortages.values():
             yield warning("import", text, "repair that host, or give its cache more room")
+        for imported in self._unheld:
+            if (failure := self._failures.get(imported.id)) and imported.id not in self._copies:
+                text = f"{imported.name} has no live replica, and this node cannot become one"
+                remedy = "repair this host, or give its cache more room"
+                yield warning("import", f"{text}: {failure.error}", remedy)
         if self._catalog.problem:
             yield warning("import", self._catalog.problem, "make room on the disk, or repair it")
 
@@ -286,11 +293,15 @@ class Replicas:
         The last holder may have died, or lost its catalog.
         """
         while True:
-            await self._may_adopt.wait()
+            await wait_for_event(self._may_adopt, _RETRY_S if self._unheld else None)
             self._may_adopt.clear()
-            for content, holders in (await self.count(await self._adoptable())).items():
-                if not holders:
-                    self._hold(content)
+            cached = await self._adoptable()
+            holders = await self.count(cached)
+            self._unheld = [each for each in cached if not holders[each.id]]
+            for imported in self._unheld:
+                if failure := self._failures.get(imported.id):
+                    failure.retry_at = 0.0  # no holder is left to be told
+                self._hold(imported.id)
             await asyncio.sleep(_POLL_S)  # members and blobs change in bursts
 
     async def _adoptable(self) -> list[Imported]:

@@ -89,14 +89,23 @@ class _Item(Struct):
     """Those of an image's `blobs`. Its tag leads to one of them, by the client's ``Accept``."""
     tagged: Digest | None = None
     """That to which this node has last resolved the name, if it has since the last refresh."""
+    imported: Digest | None = None
+    """The content that is imported under the name."""
     failure: PullFailure | None = None
-    """That of the last attempt."""
+    """That of the last attempt, until the next one receives bytes."""
     retry_s: float = _TICK_S
     may_retry_early: bool = True
     """False from `Keeper.note_available` until an attempt succeeds."""
     due: float = 0.0
-    """0 until an attempt has ended, from the start or from `Keeper.forget`."""
+    """0 until an attempt has ended, from the start or from `refresh_now`."""
     work: asyncio.Task[None] | None = None
+
+    def refresh_now(self) -> None:
+        """What the name was resolved to counts no longer, also in a running attempt."""
+        if self.work is not None:
+            self.work.cancel()
+        self.files.clear()
+        self.due = 0.0
 
 
 class _Resolved(Struct, frozen=True):
@@ -166,10 +175,7 @@ class Keeper:
     def forget(self) -> None:
         """Refresh all entries: the node has forgotten their manifests and permissions."""
         for item in self._items:
-            if item.work is not None:
-                item.work.cancel()
-            item.files.clear()
-            item.due = 0.0
+            item.refresh_now()
 
     def retry_all(self) -> None:
         """End the back-off of the failed entries: the cause may be gone."""
@@ -194,12 +200,20 @@ class Keeper:
             if item.name == f"{repository}:{tag}":
                 item.tagged = digest
 
+    def note_imports(self, contents: Mapping[str, Digest]) -> None:
+        """Refresh each entry whose import is new, replaced or removed. ``contents`` is by name."""
+        for item in self._items:
+            if (content := contents.get(item.name)) != item.imported:
+                item.imported = content
+                item.refresh_now()
+
     async def run(self) -> None:
         """Follow the list until cancelled."""
         async with TaskSet() as tasks:
             while True:
                 await self._select()
                 self._schedule_moved()
+                self._clear_past_failures()
                 for item in filter(self._is_due, self._items):
                     item.work = tasks.spawn(self._refresh(item), name=f"keep-{item.name}")
                 await ticks.sleep(_TICK_S)
@@ -235,6 +249,13 @@ class Keeper:
         for item in self._items:
             if not item.failure and self._has_moved(item):
                 item.due = min(item.due, monotonic() + self._config.tag_ttl)
+
+    def _clear_past_failures(self) -> None:
+        """An entry whose bytes arrive again has not failed. Its download may take hours."""
+        arriving = {each.digest for each in self._manager.downloads.running() if each.received}
+        for item in self._items:
+            if item.is_downloading and any(blob.digest in arriving for blob in item.blobs):
+                item.failure = None
 
     def _has_moved(self, item: _Item) -> bool:
         if item.commit is not None:

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from eagle_node.cache.files import blob_directory
-from eagle_node.common.values import Digest, digest_of
+from eagle_node.common.values import Digest, digest_hex, digest_of
 from tests.bench.usage import until_idle
 from tests.integration.catalog.commands import command, evict_all, holders, imported
 from tests.integration.cluster.hosts import Hosts
@@ -176,3 +176,25 @@ async def test_a_model_with_an_empty_file_gets_a_holder_when_a_host_has_pulled_t
     assert await holders(one) == {"hf://acme/m": []}
     await pull(one, "second")
     await until_value(partial(holders, one), lambda now: bool(now["hf://acme/m"]), timeout=60)
+
+
+async def test_a_host_whose_copy_has_failed_becomes_a_holder_once_it_has_room(
+    hosts: Hosts, tmp_path: Path
+) -> None:
+    """No holder is left to ask it again. Its copy is in a ``model-cache``, which takes no room."""
+    weights = bytes(2 * MIB)
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model" / "weights").write_bytes(weights)
+    cached = tmp_path / "hub" / "models--acme--m" / "blobs" / digest_hex(digest_of(weights))
+    cached.parent.mkdir(parents=True)
+    cached.write_bytes(weights)
+    await hosts.run("b", "config", "set", "model-cache", str(tmp_path / "hub"))
+    holder, other = await hosts.cluster("a", "b")
+    await leave_no_room(hosts, other)
+    await imported(holder, tmp_path / "model", "hf://acme/m", "--replicas=1")
+    assert (await http.get(f"{other.proxy_url}/hf/acme/m/resolve/main/weights")).status == 200
+    await holder.terminate()
+    await other.until_status(lambda status: "has no live replica" in str(status["problems"]))
+    await hosts.run("b", "config", "set", "cache-size", "1GB")
+    await until_value(partial(holders, other), {"hf://acme/m": ["b"]}.__eq__)
+    assert "replica" not in str((await other.status())["problems"])

@@ -426,6 +426,32 @@ async def test_an_image_follows_its_tag_once_a_client_has_seen_it_move(tmp_path:
         await until(lambda: all(here.registry.gets(digest_of(each)) for each in new.blobs))
 
 
+async def test_an_image_follows_a_new_import_of_its_name(tmp_path: Path) -> None:
+    images = [random_image(tmp_path / str(size), [size * MIB]) for size in (1, 2)]
+    async with scripted_site(tmp_path, "--keep", IMAGE) as here:
+        (node,) = await Hosts(here).cluster("a")
+
+        async def kept_mib() -> list[int]:
+            entries = (await node.status())["kept"]
+            return [each["size"] // MIB for each in entries if each["state"] == "kept"]
+
+        for size, image in enumerate(images, 1):
+            await commands.imported(node, image.layout, IMAGE)
+            await until_value(kept_mib, [size].__eq__)
+
+
+async def test_a_failed_entry_is_downloading_once_its_bytes_arrive(tmp_path: Path) -> None:
+    async with site(tmp_path) as here:
+        node = await here.node("a", "--download-limit=1MiB", "--keep", IMAGE)
+        await node.until_status(lambda status: states(status) == ["failed"])
+        await push(
+            random_image(tmp_path / "large", [20 * MIB]), here.registry, REPOSITORY, "latest"
+        )
+        status = await node.until_status(lambda status: states(status) != ["failed"])
+    assert states(status) == ["downloading"]
+    assert not keep_problems(status)
+
+
 async def test_the_former_image_is_kept_while_the_new_one_fails(tmp_path: Path) -> None:
     async with scripted_site(tmp_path, "--keep", IMAGE, "--tag-ttl=0", "--cache-size=3MiB") as here:
         origin = here.registry
