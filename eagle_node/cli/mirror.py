@@ -40,7 +40,7 @@ from eagle_node.runtimes import (
     unmanaged,
 )
 from eagle_node.runtimes.check import check, check_node
-from eagle_node.runtimes.clients import SETTLE_S, docker_info, docker_mirrors, reload_docker
+from eagle_node.runtimes.clients import SETTLE_S, docker_mirrors, reload_docker, root_docker_info
 from eagle_node.runtimes.containerd import confirm
 from eagle_node.runtimes.proxy_variables import is_node
 from eagle_node.runtimes.system_files import (
@@ -251,7 +251,7 @@ def _runtimes_to_restore(files: HostFiles) -> list[Runtime]:
 def _stops_no_container(pending: services.Pending) -> bool:
     if system_files.RESTARTS[Runtime.DOCKER].cost not in services.cost_of(pending):
         return True
-    info = asyncio.run(docker_info(os.environ))
+    info = asyncio.run(root_docker_info(os.environ))
     return bool(info.get("LiveRestoreEnabled")) or info.get("ContainersRunning") == 0
 
 
@@ -509,7 +509,8 @@ def _unload_docker_mirror(uninstall: _Operation) -> None:
     change = next((each for each in plan.needed if each.path == docker.CONFIG), None)
     if change is None or unmanaged.has_only_unmanaged(uninstall.files, Runtime.DOCKER):
         return
-    if docker_mirrors(asyncio.run(docker_info(os.environ))) <= docker.mirrors_in(change.after):
+    info = asyncio.run(root_docker_info(os.environ))
+    if docker_mirrors(info) <= docker.mirrors_in(change.after):
         return
     if asyncio.run(reload_docker(uninstall.files, change, os.environ)):
         plan.reloaded.append(Runtime.DOCKER)

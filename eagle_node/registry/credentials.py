@@ -437,6 +437,8 @@ def podman_login_files(environment: Mapping[str, str]) -> list[Path]:
     if directory := environment.get("XDG_RUNTIME_DIR"):
         paths.append(Path(directory, "containers/auth.json"))
     paths.append(Path(f"/run/containers/{os.geteuid()}/auth.json"))
+    if uid := environment.get("SUDO_UID"):  # sudo removes that user's XDG_RUNTIME_DIR
+        paths.append(Path("/run/user", uid, "containers/auth.json"))
     return paths + [home / ".config/containers/auth.json" for home in _homes(environment)]
 
 

@@ -308,7 +308,7 @@ class _RuntimeCheck:
         url = self._mirror.url
         if not info:
             return []
-        if "name=rootless" in (info.get("SecurityOptions") or ()):
+        if clients.is_rootless(info):
             text = f"the dockerd at {self._socket} is rootless, so it is not tested"
             return [error(runtime, text, "to test root's Docker, unset DOCKER_HOST")]
         proxied = list(filter(self._is_proxied, self._installed))

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import errno
 import json
 import os
 import shutil
@@ -134,6 +135,17 @@ async def docker_info(environment: Mapping[str, str]) -> dict[str, Any]:
         return {}
 
 
+async def root_docker_info(environment: Mapping[str, str]) -> dict[str, Any]:
+    """`docker_info` of root's dockerd, also if ``sudo -E`` has kept a user's ``DOCKER_HOST``."""
+    info = await docker_info(environment)
+    return await docker_info({}) if not info or is_rootless(info) else info
+
+
+def is_rootless(info: Mapping[str, Any]) -> bool:
+    """Whether the dockerd of `docker_info` is a user's own."""
+    return "name=rootless" in (info.get("SecurityOptions") or ())
+
+
 def has_containerd_store(info: Mapping[str, Any]) -> bool:
     """Whether the dockerd of `docker_info` uses the containerd image store."""
     return ["driver-type", "io.containerd.snapshotter.v1"] in (info.get("DriverStatus") or ())
@@ -161,7 +173,7 @@ async def reload_docker(files: HostFiles, change: Change, environment: Mapping[s
             for daemon in daemons:
                 os.kill(daemon.pid, signal.SIGHUP)
             async with asyncio.timeout(SETTLE_S):
-                while docker_mirrors(await docker_info(environment)) - left:  # noqa: ASYNC110
+                while docker_mirrors(await root_docker_info(environment)) - left:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
             return True
         finally:
@@ -192,7 +204,8 @@ async def call_docker(
     try:
         return await request(method, f"http://docker{path}", socket, headers)
     except NotRunning as error:
-        raise NotRunning(f"dockerd does not answer at {socket}: {error}") from error
+        remedy = "become root (sudo)" if str(error).endswith(os.strerror(errno.EACCES)) else ""
+        raise NotRunning(f"dockerd does not answer at {socket}: {error}", remedy=remedy) from error
 
 
 async def docker_pull(socket: Path, reference: str) -> None:

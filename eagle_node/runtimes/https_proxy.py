@@ -96,7 +96,7 @@ class Installation:
             data_dir=str(self._ca_path.parent),
             has_drop_in=earlier.has_drop_in if earlier else release < _FIRST_WITH_PROXIES,
         )
-        info = asyncio.run(clients.docker_info(os.environ))
+        info = asyncio.run(clients.root_docker_info(os.environ))
         _check_site_proxy(files, backup, self.settings, config, url)
         if earlier is None:
             _check_running_proxy(files, backup, info, url)

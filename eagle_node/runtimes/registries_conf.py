@@ -357,7 +357,8 @@ def hiding_files(
     """
     tables = _untrusted_tables({**main, **drop_ins}).values()
     if main:
-        return [] if any(table.has_node(url) for table in tables) else list(main)
+        with_node = {table.prefix for table in tables if table.has_node(url)}
+        return [] if with_node.issuperset(prefixes) else list(main)
     return [
         table.path
         for table in tables

@@ -25,7 +25,11 @@ from eagle_node.runtimes.system_files import Daemon, HostFiles, MirrorError, Run
 SEE_DOCS = 'see "Other configuration files" in docs/runtimes.md'
 _EMBEDDED = re.compile(r"/agent/etc/containerd/config\.toml\Z|/containerd/containerd\.toml\Z")
 """The files that k3s, RKE2 and dockerd write for a containerd of their own."""
-_ROOTLESS = {Runtime.DOCKER: "docker.sock", Runtime.CONTAINERD: "containerd-rootless"}
+_ROOTLESS = {
+    Runtime.DOCKER: "docker.sock",
+    Runtime.CONTAINERD: "containerd-rootless",
+    Runtime.BUILDKIT: "buildkit/buildkitd.sock",
+}
 """What a rootless daemon creates in its user's ``/run/user/UID``."""
 _USER_DIRECTORY = ".config/containers"
 _MAX_DROP_INS = 100
@@ -127,12 +131,12 @@ def check_users(files: HostFiles, runtimes: Collection[Runtime], url: str) -> It
             with suppress(OSError):
                 if exists(files.root_joined(f"/run/user/{uid}/{_ROOTLESS[runtime]}")):
                     text = f"the rootless {runtime} of user {uid} does not read the files in /etc"
-                    yield warning(runtime, f"{text}, and so bypasses the node", SEE_DOCS)
+                    yield warning(runtime, f"{text}, and so may bypass the node", SEE_DOCS)
     if Runtime.PODMAN not in runtimes:
         return
     homes = ["/root", *(f"/home/{name}" for name in _directories(files, "/home"))]
     if files.is_this_host:
-        homes.append(os.path.expanduser("~"))
+        homes += [os.path.expanduser(f"~{user}") for user in ("", os.environ.get("SUDO_USER", ""))]
     for home in dict.fromkeys(homes):
         with suppress(MirrorError, OSError):
             yield from _check_podman_user(files, f"{home}/{_USER_DIRECTORY}", url)

@@ -146,6 +146,8 @@ def load(path: Path) -> LocalCa | None:
         return None
     except OSError as error:
         reason = "it is a symbolic link; remove it" if os.path.islink(path) else error.strerror
+        if isinstance(error, PermissionError):
+            reason = f"{reason}; only its owner and root (sudo) may read it"
         raise UsageError(f"cannot read the local CA {path}: {reason}") from error
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise UsageError(f"{path} holds a private key and is open to others; run: chmod 600 {path}")

@@ -194,6 +194,7 @@ def _make_directories(directory: Path) -> list[Path]:
     missing = [each for each in (directory, *directory.parents) if not exists(each)]
     for each in reversed(missing):
         each.mkdir(mode=0o755)
+        each.chmod(0o755)  # whatever the umask: rootless clients read it too
     return missing
 
 

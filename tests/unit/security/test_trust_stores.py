@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -131,3 +132,13 @@ def test_a_change_that_was_interrupted_before_its_update_is_completed(
         Interrupted(root.parent / RECORD, root=root).write(PEM, paths)
     stores.write(PEM, paths)
     assert not link.is_symlink()
+
+
+def test_all_users_can_read_the_ca_whatever_the_umask(stores: TrustStores, root: Path) -> None:
+    before = os.umask(0o077)
+    try:
+        stores.install(PEM, ["ghcr.io"])
+    finally:
+        os.umask(before)
+    modes = {each.stat().st_mode & 0o777 for each in (root / "etc/docker").rglob("*")}
+    assert modes == {0o755, 0o644}
