@@ -163,6 +163,7 @@ class Exchange:
         self._catalog = catalog
         self._members = members
         self._woken = asyncio.Event()
+        self._fetching = asyncio.Lock()
         self._agreed: dict[Node, str] = {}
         """The checksum that each successor had at the last exchange."""
         catalog.on_change.append(self.wake)
@@ -201,7 +202,14 @@ class Exchange:
         return await self._exchange_with(self._members.others())
 
     async def fetch_from(self, node: Address) -> None:
-        """Merge the catalog of ``node`` into this one. Raises `EagleError`."""
+        """Merge the catalog of ``node`` into this one. Raises `EagleError`.
+
+        Fetches take turns. All members call a new one at once, and each has all that it lacks.
+        """
+        async with self._fetching:
+            await self._fetch_from(node)
+
+    async def _fetch_from(self, node: Address) -> None:
         catalog = self._catalog
         entries = catalog.newer((await self._members.ask(node, "entries", Entries)).entries)
         encoded: dict[Digest, bytes] = {}

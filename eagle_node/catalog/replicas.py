@@ -43,6 +43,9 @@ _RETRY_S = 10.0
 """A node that has failed to make a copy says so for this time, and is then asked again."""
 _CHECK_S = 300.0
 """Without any change, a holder asks the other replicas at this interval."""
+_POLLS_PER_S = 5
+"""With many contents that lack replicas, a holder asks about so many in a second, or each of them
+after `_CHECK_S`."""
 _MAX_ERROR = 300
 _HELD = ReplicaState("held")
 _COPYING = ReplicaState("copying")
@@ -134,10 +137,12 @@ class Replicas:
         self._failures: dict[Digest, _Failure] = {}
         self._staged: list[Iterable[Digest]] = []
         self._shortages: dict[Digest, str] = {}
+        self._polled: set[Digest] = set()
+        """The held contents that have a shortage, or of which a copy is being made."""
         self._unheld: list[Imported] = []
         """The imports without a live holder that this node has cached, and tries to hold."""
         catalog.on_change.append(self._follow_catalog)
-        self._cache.on_damage.append(lambda *_: self.wake())
+        self._cache.on_damage.append(lambda *_: self._wake_for(catalog.held))
         self._cache.on_commit.append(self._note_commit)
         self._follow_catalog()
 
@@ -147,11 +152,16 @@ class Replicas:
         add_document(app, "holdings", self._holdings)
 
     def wake(self) -> None:
-        """The members or the cache have changed."""
+        """The members may have changed."""
         if self._catalog.held:
             self._woken.set()
         if self._wanted:
             self._may_adopt.set()
+
+    def _wake_for(self, contents: Iterable[Digest]) -> None:
+        for content in contents:
+            self._due.pop(content, None)
+        self.wake()
 
     async def count(self, imports: Iterable[Imported]) -> dict[Digest, list[Node]]:
         """The nodes that say that they have a whole replica of each content."""
@@ -168,13 +178,15 @@ class Replicas:
 
     def problems(self) -> Iterator[Finding]:
         """The imports of which this node has failed to get enough replicas."""
-        for text in self._shortages.values():
-            yield warning("import", text, "repair that host, or give its cache more room")
-        for imported in self._unheld:
-            if (failure := self._failures.get(imported.id)) and imported.id not in self._copies:
-                text = f"{imported.name} has no live replica, and this node cannot become one"
-                remedy = "repair this host, or give its cache more room"
-                yield warning("import", f"{text}: {failure.error}", remedy)
+        if shortages := list(self._shortages.values()):
+            yield _warning(shortages, "repair that host, or give its cache more room")
+        failed = [
+            f"{each.name} has no live replica, and this node cannot become one: {failure.error}"
+            for each in self._unheld
+            if (failure := self._failures.get(each.id)) and each.id not in self._copies
+        ]
+        if failed:
+            yield _warning(failed, "repair this host, or give its cache more room")
         if self._catalog.problem:
             yield warning("import", self._catalog.problem, "make room on the disk, or repair it")
 
@@ -208,17 +220,24 @@ class Replicas:
             while not has_joined():  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
             self._tasks.spawn(self._adopt_cached(), name="cached imports", essential=True)
+            members: set[Node] = set()
             while True:
-                if self._woken.is_set():
-                    self._woken.clear()
+                self._woken.clear()
+                if (live := set(self._members.live())) != members:
+                    members = live
                     self._due.clear()
-                for content in self._catalog.held:
-                    if monotonic() >= self._due.get(content, 0.0):
-                        pause_s = await self._look_after(content)
-                        self._due[content] = monotonic() + pause_s
+                await self._look_after_due()
                 await asyncio.sleep(_POLL_S)  # members change in bursts
                 times = [self._due.get(each, 0.0) - monotonic() for each in self._catalog.held]
                 await wait_for_event(self._woken, min(times, default=None))
+
+    async def _look_after_due(self) -> None:
+        for content in self._catalog.held:
+            if monotonic() >= self._due.get(content, 0.0):
+                self._due[content] = math.inf
+                pause_s = await self._look_after(content)
+                if content in self._due:  # else it has changed meanwhile, or is released
+                    self._due[content] = monotonic() + pause_s
 
     async def _look_after(self, content: Digest) -> float:
         """Returns the seconds after which it is due again."""
@@ -229,7 +248,7 @@ class Replicas:
         self._hold(content)
         progress = await self._ask_nodes(imported)
         count = len(progress.held) + len(progress.copying)
-        self._shortages.pop(content, None)
+        had_shortage = self._shortages.pop(content, None) is not None
         if progress.failures and count < imported.replicas:
             text = f"{imported.name} has {count} of {imported.replicas} replicas"
             self._shortages[content] = f"{text}: {progress.failures[0]}"
@@ -239,9 +258,19 @@ class Replicas:
         if len(others) >= imported.replicas and self._wanted.get(content) == imported:
             log.info("import %s: other nodes hold its replicas now", imported.name)
             await self._release(content)
-        if progress.copying:
+            return _CHECK_S
+        return self._pause_s(content, is_copying=bool(progress.copying), had_shortage=had_shortage)
+
+    def _pause_s(self, content: Digest, *, is_copying: bool, had_shortage: bool) -> float:
+        has_shortage = content in self._shortages
+        if not (is_copying or has_shortage):
+            self._polled.discard(content)
+            return _CHECK_S
+        self._polled.add(content)
+        if had_shortage and not has_shortage:  # a node tries again, and mostly fails at once
             return _POLL_S
-        return _RETRY_S if content in self._shortages else _CHECK_S
+        pause_s = _POLL_S if is_copying else _RETRY_S
+        return min(max(pause_s, len(self._polled) / _POLLS_PER_S), _CHECK_S)
 
     async def _ask_nodes(self, imported: Imported) -> Progress:
         """Ask the first nodes of the placement, and the next one for each that cannot."""
@@ -276,6 +305,8 @@ class Replicas:
 
     async def _release(self, content: Digest) -> None:
         self._shortages.pop(content, None)
+        self._polled.discard(content)
+        self._due.pop(content, None)
         self._verified.discard(content)
         await self._catalog.set_held(content, is_held=False)
         self._tell_cache()
@@ -373,7 +404,7 @@ class Replicas:
                         raise Unavailable(f"its cache has not kept {missing[0]}")
                     await self._cache.space.sync(blobs)
                     await self._catalog.set_held(imported.id, is_held=True)
-                    self.wake()
+                    self._wake_for([imported.id])
         except EagleError as error:
             text = str(error)[:_MAX_ERROR]
             if (before := self._failures.get(imported.id)) is None or before.error != text:
@@ -400,6 +431,7 @@ class Replicas:
         self.finder.sources.pop(content, None)
 
     def _follow_catalog(self) -> None:
+        before = self._wanted
         by_replicas = sorted(self._catalog.imported.values(), key=lambda each: each.replicas)
         self._wanted = {each.id: each for each in by_replicas}
         by_version = sorted(by_replicas, key=lambda each: each.version)
@@ -414,10 +446,17 @@ class Replicas:
         for content in self._failures.keys() - unchanged:
             del self._failures[content]
         self._tell_cache()
-        self.wake()
+        settled = {key for key in unchanged if self._wanted[key] == before.get(key)}
+        self._wake_for(self._catalog.held - settled)
 
     def _tell_cache(self) -> None:
         tell_cache(self._cache, self._catalog, (d for each in self._staged for d in each))
+
+
+def _warning(texts: Sequence[str], remedy: str) -> Finding:
+    """One for all imports of which ``texts`` say the same. A full disk affects thousands."""
+    more = f"; {len(texts) - 1} more imports are affected" if len(texts) > 1 else ""
+    return warning("import", f"{texts[0]}{more}", remedy)
 
 
 def tell_cache(cache: BlobCache, catalog: Catalog, staged: Iterable[Digest] = ()) -> None:

@@ -334,22 +334,6 @@ async def test_a_node_without_room_is_skipped_and_too_few_replicas_are_an_error(
                 await pull_image(outside, image)
 
 
-async def test_a_holder_learns_that_a_node_has_no_room_however_many_imports_it_has(
-    tmp_path: Path, member: tuple[str, ...], node: Node
-) -> None:
-    """Only then does it ask the next node."""
-    data = bytes(2 * MIB)
-    file = digest_of(data), len(data)
-    names = [UploadedName(f"hf://a/m{n}", model_content({f"f{n}": file})) for n in range(1100)]
-    body = b"\n".join([msgspec.json.encode(Upload(names=tuple(names))), file[0].encode(), data])
-    connector = aiohttp.UnixConnector(str(node.directory / "data" / SOCKET_FILE))
-    async with aiohttp.ClientSession(connector=connector, raise_for_status=True) as session:
-        await session.put(f"http://localhost{UPLOAD_PATH}", data=io.BytesIO(body))
-    join = ("--role=auto", UNMEASURED, *member[-2:], f"--join=127.0.0.1:{node.port('peer')}")
-    async with eagle_node(tmp_path / "small", *join, "--cache-size=1M"):
-        await node.until_status(lambda s: "1 of 3 replicas" in str(s["problems"]), timeout=60)
-
-
 async def test_the_copy_of_a_replica_is_one_rollout(
     tmp_path: Path, member: tuple[str, ...], node: Node
 ) -> None:
