@@ -353,9 +353,8 @@ class Cluster:
                 failures = {at: why for at, why in failures.items() if why.is_foreign}
             at_targets = why_alone(addresses, discovery.errors, failures, vip)
             found += at_targets or self._saved.why_alone(failures)
-        else:  # a member that has joined again keeps its last failure
-            failed = self._membership.join_failures.items()
-            found += self._saved.why_split({at: x for at, x in failed if at not in self.addresses})
+        else:
+            found += self._saved.why_split(self._membership.join_failures)
         return found
 
     def _mixed_lease_stores(self) -> list[Finding]:

@@ -183,7 +183,7 @@ class Membership:
         self.metrics = metrics
         self.on_change: list[Callable[[Change], None]] = []
         self.join_failures: dict[Address, JoinFailure] = {}
-        """The join addresses whose last dial failed."""
+        """The join addresses whose last dial failed, unless a member has joined there since."""
         self.duplicates: set[Address] = set()
         """Where other processes with this node's id have answered."""
         self.on_duplicate: list[Callable[[], None]] = []
@@ -334,6 +334,8 @@ class Membership:
                     for notify in self.on_duplicate:
                         notify()
                 case change:
+                    if isinstance(change, MemberJoined):
+                        self.join_failures.pop(change.member.address, None)
                     self._log_change(change, level)
                     for callback in tuple(self.on_change):
                         callback(change)

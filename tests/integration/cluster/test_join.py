@@ -458,6 +458,13 @@ async def test_both_sides_of_a_missed_rotation_warn_until_its_hosts_join_again(
         await node.restart()
     for status in await until_converged(*staying, one, other):
         assert "split" not in str(status["problems"])
+    await asyncio.gather(one.kill(), other.kill())
+
+    def are_both_dead(status: dict[str, Any]) -> bool:
+        assert "split" not in str(status["problems"])
+        return [each["state"] for each in status["cluster"]["members"]].count("dead") == 2
+
+    await asyncio.gather(*(node.until_status(are_both_dead) for node in staying))
 
 
 async def kill_and_replace_as_voter(node: Node, witness: Node) -> None:
