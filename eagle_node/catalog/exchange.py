@@ -52,7 +52,7 @@ class Node(Struct, frozen=True, kw_only=True):
     address: Address
     zone: str = ""
     incarnation: int = 0
-    """It changes when the node restarts."""
+    """It changes when the node restarts, or refutes a suspicion."""
     stores_blobs: bool = True
 
 
@@ -163,7 +163,8 @@ class Exchange:
         self._catalog = catalog
         self._members = members
         self._woken = asyncio.Event()
-        self._fetching = asyncio.Lock()
+        self._unmerged: dict[int, dict[Digest, bytes]] = {}
+        """The contents that each running `fetch_from` has so far."""
         self._agreed: dict[Node, str] = {}
         """The checksum that each successor had at the last exchange."""
         catalog.on_change.append(self.wake)
@@ -204,25 +205,31 @@ class Exchange:
     async def fetch_from(self, node: Address) -> None:
         """Merge the catalog of ``node`` into this one. Raises `EagleError`.
 
-        Fetches take turns. All members call a new one at once, and each has all that it lacks.
+        A new member fetches from all that call it, at the same time. These fetches share their
+        contents, and each has its own random order. So a slow member holds up no other fetch.
         """
-        async with self._fetching:
-            await self._fetch_from(node)
-
-    async def _fetch_from(self, node: Address) -> None:
-        catalog = self._catalog
-        entries = catalog.newer((await self._members.ask(node, "entries", Entries)).entries)
+        entries = self._catalog.newer((await self._members.ask(node, "entries", Entries)).entries)
+        keys = list({each.content for each in entries if each.content is not None})
+        random.shuffle(keys)
         encoded: dict[Digest, bytes] = {}
         size = 0
-        for key in {each.content for each in entries if each.content is not None}:
-            body = catalog.encoded(key)
-            if body is None:
-                body = await self._members.fetch(node, f"contents/{key}", MAX_CONTENT)
-            encoded[digest_of(body)] = body
-            size += len(body)
-            if size > MAX_BYTES:
-                raise Unavailable(f"the catalog of node {node} is too large")
-        await catalog.merge(entries, encoded)
+        self._unmerged[id(encoded)] = encoded
+        try:
+            for key in keys:
+                body = self._find(key)
+                if body is None:
+                    body = await self._members.fetch(node, f"contents/{key}", MAX_CONTENT)
+                encoded[digest_of(body)] = body
+                size += len(body)
+                if size > MAX_BYTES:
+                    raise Unavailable(f"the catalog of node {node} is too large")
+            await self._catalog.merge(entries, encoded)
+        finally:
+            del self._unmerged[id(encoded)]
+
+    def _find(self, content: Digest) -> bytes | None:
+        fetched = (each[content] for each in self._unmerged.values() if content in each)
+        return self._catalog.encoded(content) or next(fetched, None)
 
     async def _exchange_with(self, nodes: Iterable[Node]) -> list[Node]:
         outcomes = await ask_each(nodes, self._exchange)

@@ -43,9 +43,8 @@ _RETRY_S = 10.0
 """A node that has failed to make a copy says so for this time, and is then asked again."""
 _CHECK_S = 300.0
 """Without any change, a holder asks the other replicas at this interval."""
-_POLLS_PER_S = 5
-"""With many contents that lack replicas, a holder asks about so many in a second, or each of them
-after `_CHECK_S`."""
+_MAX_POLLS_PER_S = 20
+"""A holder asks about so many contents that lack replicas, on average. That takes 3 % of a core."""
 _MAX_ERROR = 300
 _HELD = ReplicaState("held")
 _COPYING = ReplicaState("copying")
@@ -270,7 +269,7 @@ class Replicas:
         if had_shortage and not has_shortage:  # a node tries again, and mostly fails at once
             return _POLL_S
         pause_s = _POLL_S if is_copying else _RETRY_S
-        return min(max(pause_s, len(self._polled) / _POLLS_PER_S), _CHECK_S)
+        return max(pause_s, len(self._polled) / _MAX_POLLS_PER_S)
 
     async def _ask_nodes(self, imported: Imported) -> Progress:
         """Ask the first nodes of the placement, and the next one for each that cannot."""
@@ -454,8 +453,8 @@ class Replicas:
 
 
 def _warning(texts: Sequence[str], remedy: str) -> Finding:
-    """One for all imports of which ``texts`` say the same. A full disk affects thousands."""
-    more = f"; {len(texts) - 1} more imports are affected" if len(texts) > 1 else ""
+    """The first of ``texts``, and their number. A full disk can affect thousands of imports."""
+    more = f"; {len(texts)} imports are affected" if len(texts) > 1 else ""
     return warning("import", f"{texts[0]}{more}", remedy)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -89,8 +90,8 @@ class _Item(Struct):
     """Those of an image's `blobs`. Its tag leads to one of them, by the client's ``Accept``."""
     tagged: Digest | None = None
     """That to which this node has last resolved the name, if it has since the last refresh."""
-    imported: Digest | None = None
-    """The content that is imported under the name."""
+    imported: set[Digest] = set()
+    """The contents that are imported under the name, in any spelling."""
     failure: PullFailure | None = None
     """That of the last attempt, until the next one receives bytes."""
     retry_s: float = _TICK_S
@@ -101,7 +102,7 @@ class _Item(Struct):
     work: asyncio.Task[None] | None = None
 
     def refresh_now(self) -> None:
-        """What the name was resolved to counts no longer, also in a running attempt."""
+        """Resolve the name again at the next tick. This cancels a running attempt."""
         if self.work is not None:
             self.work.cancel()
         self.files.clear()
@@ -202,9 +203,12 @@ class Keeper:
 
     def note_imports(self, contents: Mapping[str, Digest]) -> None:
         """Refresh each entry whose import is new, replaced or removed. ``contents`` is by name."""
+        by_name = defaultdict[str, set[Digest]](set)
+        for name, content in contents.items():
+            by_name[name.lower()].add(content)  # a hub ignores the case of names
         for item in self._items:
-            if (content := contents.get(item.name)) != item.imported:
-                item.imported = content
+            if (found := by_name[item.name.lower()]) != item.imported:
+                item.imported = found
                 item.refresh_now()
 
     async def run(self) -> None:

@@ -16,6 +16,7 @@ import pytest
 from eagle_node.api.routes import SOCKET_FILE
 from eagle_node.catalog.contents import model_content
 from eagle_node.catalog.messages import UPLOAD_PATH, Upload, UploadedName
+from eagle_node.common.tasks import TaskSet
 from eagle_node.common.values import digest_of
 from tests.integration.catalog.commands import holders
 from tests.support import MIB
@@ -68,11 +69,11 @@ async def test_a_holder_learns_that_a_node_has_no_room_however_many_imports_it_h
     node = await member(here, "a")
     await upload(node, range(1100), bytes(2 * MIB))
     await member(here, "b", "--cache-size=1M")
-    status = await node.until_status(lambda s: "more imports" in str(s["problems"]), timeout=60)
+    status = await node.until_status(lambda s: "are affected" in str(s["problems"]), timeout=60)
     assert str(problems(status)).count("1 of 3 replicas") == 1
 
 
-async def test_an_import_has_the_holders_ask_about_no_other_one(here: Site[Registry]) -> None:
+async def test_after_an_import_the_holders_ask_only_about_that_one(here: Site[Registry]) -> None:
     """That would take 1,000 bytes for each. The lists of all names take 250."""
     nodes = await asyncio.gather(member(here, "a"), member(here, "b"))
     await until_converged(*nodes)
@@ -83,10 +84,23 @@ async def test_an_import_has_the_holders_ask_about_no_other_one(here: Site[Regis
 
 
 async def test_a_new_member_fetches_the_catalog_once(here: Site[Registry]) -> None:
-    """All members call it at the same time."""
+    """All three members call it at the same time. A few contents may still arrive twice."""
     nodes = await asyncio.gather(*(member(here, name) for name in "abc"))
     await until_converged(*nodes)
-    size = await upload(nodes[0], range(40), files=1000)
+    size = await upload(nodes[0], range(120), files=1000)
     new = await member(here, "d")
-    await until_value(partial(holders, new), lambda found: len(found) == 40)
+    await until_value(partial(holders, new), lambda found: len(found) == 120)
     assert await received(here, "d") < 1.5 * size
+
+
+async def test_a_slow_members_catalog_holds_up_no_other_import(here: Site[Registry]) -> None:
+    """Its contents need more than a minute to reach both other nodes."""
+    nodes = first, second, slow = await asyncio.gather(*(member(here, name) for name in "abc"))
+    await until_converged(*nodes)
+    await here.net.shape("c", 1_000_000)
+    async with TaskSet() as uploads:
+        uploads.spawn(upload(slow, range(60), files=1000), name="slow")
+        await until_value(here.net.traffic, lambda links: links["c"].sent > 500_000)
+        uploads.spawn(upload(first, [60]), name="fast")
+        await second.until_logged("m60: this node is a replica")
+        await slow.kill()
