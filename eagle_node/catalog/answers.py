@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
-from pathlib import PurePosixPath
 from typing import Any
 from urllib.parse import parse_qs
 
@@ -318,8 +317,7 @@ async def _of_model(query: HubQuery, revisions: _ByReference) -> Manifest | None
             below = _tree(content, route.path, is_recursive=True)
             document = {"path": f"/{route.path}", "size": sum(each["size"] for each in below)}
         case ApiRoute(what="paths-info"):
-            paths = paths_in(query.body)
-            named = [entry for path, entry in _entries(content).items() if path in paths]
+            named = _entries(content, set(paths_in(query.body)).__contains__)
             document = _expanded(named, imported)
         case _:
             return None
@@ -386,28 +384,32 @@ def _refs(revisions: _ByReference) -> dict[str, Any]:
 
 def _tree(content: Content, directory: str, *, is_recursive: bool) -> list[dict[str, Any]]:
     prefix = f"{directory}/" if directory else ""
-    below = [
-        entry
-        for path, entry in _entries(content).items()
-        if path.startswith(prefix) and (is_recursive or "/" not in path.removeprefix(prefix))
-    ]
-    if not below:
+
+    def is_below(path: str) -> bool:
+        return path.startswith(prefix) and (is_recursive or "/" not in path.removeprefix(prefix))
+
+    if not (below := _entries(content, is_below)):
         why = f"the import has no directory {directory}"
         raise Denied(why, status=404, code="EntryNotFound")
     return below
 
 
-def _entries(content: Content) -> dict[str, dict[str, Any]]:
-    """What a tree says about each directory and file, by path."""
-    entries: dict[str, dict[str, Any]] = {}
+def _entries(content: Content, is_wanted: Callable[[str], bool]) -> list[dict[str, Any]]:
+    """What a tree says about each wanted directory and file."""
+    entries: list[dict[str, Any]] = []
+    seen = {""}
     for path, digest in content.files.items():
-        for parent in map(str, PurePosixPath(path).parents[:-1]):
-            oid = hashlib.sha256(f"{content.commit}/{parent}".encode()).hexdigest()[:40]
-            entries[parent] = {"type": "directory", "oid": oid, "size": 0, "path": parent}
-        size = content.blobs[digest]
-        oid, pointer_size = _lfs_pointer(digest, size)
-        lfs = {"oid": digest_hex(digest), "size": size, "pointerSize": pointer_size}
-        entries[path] = {"type": "file", "oid": oid, "size": size, "lfs": lfs, "path": path}
+        parent = path
+        while (parent := parent.rpartition("/")[0]) not in seen:
+            seen.add(parent)
+            if is_wanted(parent):
+                oid = hashlib.sha256(f"{content.commit}/{parent}".encode()).hexdigest()[:40]
+                entries.append({"type": "directory", "oid": oid, "size": 0, "path": parent})
+        if is_wanted(path):
+            size = content.blobs[digest]
+            oid, pointer_size = _lfs_pointer(digest, size)
+            lfs = {"oid": digest_hex(digest), "size": size, "pointerSize": pointer_size}
+            entries.append({"type": "file", "oid": oid, "size": size, "lfs": lfs, "path": path})
     return entries
 
 

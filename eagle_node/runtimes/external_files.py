@@ -14,6 +14,7 @@ import asyncio
 import logging
 import os
 import stat
+import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence, Set
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
@@ -59,6 +60,8 @@ IDLE_S = 3.0
 """A cached copy is dropped after this idle time, longer than the pauses within a pull."""
 _FULL_SCAN_S = 60.0
 """Interval of scans that stat every file."""
+_PAUSE_FACTOR = 10
+"""After a scan, changes wait for so many times its CPU time. 20,000 files take about 2 s."""
 _DEDUPE_INTERVAL_S = 0.5
 _VERIFY_TIMEOUT_S = 5.0
 """How long a client waits for verification before the blob is downloaded instead."""
@@ -245,6 +248,7 @@ class ExternalFiles:
         self._listings: dict[Store, Listing] = {}
         self._errors: dict[Store, StoreUnreadable] = {}
         self._files: dict[Digest, tuple[Store, ExternalBlob]] = {}
+        self._paused_until: dict[Store, float] = {}
         self._scans: dict[Store, tuple[asyncio.Future[Listing], float]] = {}
         """Those that run, and when they began."""
         self._full_scan_at = 0.0
@@ -385,12 +389,14 @@ class ExternalFiles:
         return found is not before
 
     async def _listing_of(self, store: Store, *, full_scan: bool) -> Listing | None:
-        """None if its scan has not ended yet. So a store that hangs holds up no other.
+        """None if its scan is not due, or still runs. So a store that hangs holds up no other.
 
         Raises `StoreUnreadable`.
         """
         if store not in self._scans:
-            scan = partial(store.scan, self._listings.get(store), full_scan=full_scan)
+            if not full_scan and monotonic() < self._paused_until.get(store, 0.0):
+                return None
+            scan = partial(self._list, store, self._listings.get(store), full_scan=full_scan)
             self._scans[store] = start_thread(scan), monotonic()
         running, began = self._scans[store]
         await asyncio.wait([running], timeout=SCAN_S)
@@ -411,6 +417,16 @@ class ExternalFiles:
             log.debug("the scan of %s has failed", store.name, exc_info=error)
             reason = f"the scan of {store.path} has raised {type(error).__name__}"
             raise StoreUnreadable(reason, "report this bug with a debug log") from error
+
+    def _list(self, store: Store, before: Listing | None, *, full_scan: bool) -> Listing:
+        """`Store.scan`, in a thread. Unchanged files keep their objects, which compare faster."""
+        began_s = time.thread_time()
+        found = store.scan(before, full_scan=full_scan)
+        if before is not None and found is not before:
+            same = {key: old for key, old in before.files.items() if found.files.get(key) == old}
+            found = replace(found, files={**found.files, **same})
+        self._paused_until[store] = monotonic() + _PAUSE_FACTOR * (time.thread_time() - began_s)
+        return found
 
     def _apply_listings(self) -> None:
         """Only the store whose file is verified is believed about its origins."""

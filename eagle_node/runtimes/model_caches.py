@@ -258,10 +258,11 @@ class _Directory:
         with suppress(OSError, ValueError):
             parent = self._open(link.parent)
             text = os.readlink(link.name, dir_fd=parent.number)
-            top = os.path.abspath(self.path)
-            found = PurePosixPath(os.path.normpath(Path(top, link.parent, text))).relative_to(top)
-            is_plain = text.isprintable() and len(str(found)) <= _MAX_TARGET
-            return found if is_plain else None
+            top = os.path.join(os.path.abspath(self.path), "")  # pathlib would double a scan's time
+            found = os.path.normpath(os.path.join(top, os.path.dirname(link), text))
+            below = found.removeprefix(top)
+            if found.startswith(top) and text.isprintable() and len(below) <= _MAX_TARGET:
+                return PurePosixPath(below)
         return None
 
     def identity(self, path: PurePosixPath) -> FileIdentity | None:
