@@ -252,6 +252,8 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     parts.problem_checks.append(reports.not_shared)
     keeper = start_keeper(parts)
     reloader.on_reload.append(keeper.retry_all)
+    if parts.blob_store is not None:
+        reloader.on_reload.append(parts.blob_store.retry)
     if parts.runs(Role.PROXY):
         await start_proxy(parts, prefetcher, reports, rollouts, keeper)
     control = NodeControl(

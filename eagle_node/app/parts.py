@@ -110,6 +110,7 @@ class Parts:
         self._denials = RepositoryDenials()
         self.problem_checks: list[Callable[[], Iterable[Finding]]] = [self.listeners.problems]
         """Each gives the current problems of a part that only some nodes have."""
+        self.blob_store: BlobStore | None = None
         self.api_token: str | None = None
         self.own_api_token = secrets.token_urlsafe()
         """For the requests that this node passes to its own control API. It stays in memory."""
@@ -501,12 +502,13 @@ class Parts:
 
     async def _open_origin_source(self) -> OriginSource:
         config = self.config
-        store = await self._open_blob_store(config.blob_store) if config.blob_store else None
+        if config.blob_store:
+            self.blob_store = await self._open_blob_store(config.blob_store)
         return OriginSource(
             self.upstreams,
             self.authorizations,
             self.scheduler,
-            store,
+            self.blob_store,
             retries=config.registry_retries,
             known_size=self.registry.known_size,
         )
@@ -550,7 +552,9 @@ class Parts:
                 store.upload(digest)
 
         self.cache.on_commit.append(upload_as_seeder)
-        self.problem_checks.append(store.problems)
+        self.problem_checks.append(
+            lambda: store.problems() if Role.SEEDER in self.own.roles else ()
+        )
         return store
 
     async def _open_external_files(self) -> ExternalFiles:

@@ -208,6 +208,7 @@ class Reloader:
                     log.info("the node starts again to apply %s", self._waiting() or "its removal")
                     return
                 await asyncio.sleep(_POLL_S)
+            self._waits_since = None
 
     def note_new_id(self) -> None:
         """The node was a clone. The removal of its former id does not concern it."""

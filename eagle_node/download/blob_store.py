@@ -79,13 +79,13 @@ class BlobStore:
             yield warning("blob-store", text, remedy)
         if self._upload_error:
             remedy = (
-                "check --blob-store, its credentials and its free space; "
+                "check --blob-store, its credentials and its free space, then reload the node; "
                 "blobs that it lacks come from the registry"
             )
             yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
         if self._wrong:
             text = f"the blob store holds wrong bytes in {object_name(min(self._wrong))}"
-            remedy = "let the node delete objects there, or delete it and restart the node"
+            remedy = "delete it, or let the node delete objects there, then reload the node"
             yield warning("blob-store", text, f"{remedy}; that blob comes from the registry")
 
     async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
@@ -171,10 +171,22 @@ class BlobStore:
         """Upload a committed blob, when its turn comes. If that works, failed uploads follow."""
         self._tasks.spawn(self._upload_and_retry(digest), name=f"blob-store-{short_digest(digest)}")
 
+    def retry(self) -> None:
+        """Repeat the failed deletions and uploads. An operator may have repaired the store."""
+        self._upload_error = ""
+        self._tasks.spawn(self._retry_all(), name="blob-store-retry")
+
+    async def _retry_all(self) -> None:
+        for digest in list(self._wrong):
+            await self._delete(digest)
+        await self._retry_uploads()
+
     async def _upload_and_retry(self, digest: Digest) -> None:
         await self._upload(digest)
-        if self._upload_error:
-            return
+        if not self._upload_error:
+            await self._retry_uploads()
+
+    async def _retry_uploads(self) -> None:
         failed = list(self._failed)
         self._failed.clear()
         for each in failed:

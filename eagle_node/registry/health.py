@@ -242,8 +242,13 @@ class RegistryHealth:
         return _Failure(reason, last.first_at, now)
 
     def _limit(self, key: tuple[str, bytes], wait_s: int | None, error: EagleError) -> None:
-        if wait_s:
-            self._limits.set(key, error, ttl_s=min(wait_s, MAX_WAIT_S))
+        if not wait_s:
+            return
+        ttl_s = min(wait_s, MAX_WAIT_S)
+        self._limits.set(key, error, ttl_s=ttl_s)
+        registry, _ = key
+        if failure := self._failing.get(registry):  # blocked requests do not renew it
+            self._failing.set(registry, failure, ttl_s=max(ttl_s, FORGET_S))
 
 
 def _key(registry: str, credentials: Credentials, quota: str = "") -> tuple[str, bytes]:

@@ -128,6 +128,19 @@ async def _until_stored(store: Path, digest: str) -> None:
     await until(lambda: path.exists() and path.stat().st_size == STORED)
 
 
+async def test_a_reload_repeats_a_failed_upload(tmp_path: Path, store: Path) -> None:
+    async with scripted_site(tmp_path, f"--blob-store=file://{store}") as here:
+        node = await here.node("a")
+        in_the_way = write(store / "origin", "")
+        digest = here.registry.add_random(STORED)
+        await pull_blob(node, digest)
+        await node.until_status(lambda status: "then reload the node" in str(status["problems"]))
+        in_the_way.unlink()
+        node.process.signal(signal.SIGHUP)
+        await _until_stored(store, digest)
+        assert not problems(await node.status())
+
+
 async def test_a_fresh_seeder_finds_blobs_in_the_store(tmp_path: Path, store: Path) -> None:
     """A blob that the registry has deleted is a 404 all the same."""
     async with scripted_site(tmp_path, f"--blob-store=file://{store}") as here:

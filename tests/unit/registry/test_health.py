@@ -171,6 +171,14 @@ def test_an_old_failure_is_forgotten(health: Health) -> None:
     assert health.failures() == []
 
 
+def test_a_rate_limit_is_reported_for_as_long_as_it_blocks(health: Health) -> None:
+    health.answered(NAME, ALICE, 429, {"Retry-After": "3600"})
+    health.now += 3599
+    assert [each.retry_in_s for each in health.failures()] == [1]
+    health.now += 1
+    assert health.failures() == []
+
+
 def test_a_503_blocks_requests_and_is_reported_until_the_failure_ends(health: Health) -> None:
     health.refuse()
     health.now += 10
