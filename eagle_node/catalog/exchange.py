@@ -206,7 +206,8 @@ class Exchange:
         """Merge the catalog of ``node`` into this one. Raises `EagleError`.
 
         A new member fetches from all that call it, at the same time. These fetches share their
-        contents, and each has its own random order. So a slow member holds up no other fetch.
+        contents, and each has its own random order. So a slow member holds up no other fetch, but
+        each fetch may repeat one content that is still on its way.
         """
         entries = self._catalog.newer((await self._members.ask(node, "entries", Entries)).entries)
         keys = list({each.content for each in entries if each.content is not None})

@@ -44,7 +44,7 @@ _RETRY_S = 10.0
 _CHECK_S = 300.0
 """Without any change, a holder asks the other replicas at this interval."""
 _MAX_POLLS_PER_S = 20
-"""A holder asks about so many contents that lack replicas, on average. That takes 3 % of a core."""
+"""A holder asks about this many contents that lack replicas, on average, with 3 % of a core."""
 _MAX_ERROR = 300
 _HELD = ReplicaState("held")
 _COPYING = ReplicaState("copying")

@@ -62,7 +62,7 @@ class BlobStore:
         self._upload_error = ""
         """Why the last upload has failed; empty if it has succeeded."""
         self._failed: set[Digest] = set()
-        """Cached blobs whose upload has failed. Each gets one retry: a store may never take it."""
+        """Cached blobs whose upload has failed. Each gets one automatic retry: it may never fit."""
         self._wrong: set[Digest] = set()
         """Blobs whose wrong bytes are still in the store. Lookups skip them."""
         cache.space.on_drop.append(self._failed.discard)
@@ -85,7 +85,7 @@ class BlobStore:
             yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
         if self._wrong:
             text = f"the blob store holds wrong bytes in {object_name(min(self._wrong))}"
-            remedy = "delete it, or let the node delete objects there, then reload the node"
+            remedy = "delete it, then reload the node"
             yield warning("blob-store", text, f"{remedy}; that blob comes from the registry")
 
     async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
@@ -172,21 +172,26 @@ class BlobStore:
         self._tasks.spawn(self._upload_and_retry(digest), name=f"blob-store-{short_digest(digest)}")
 
     def retry(self) -> None:
-        """Repeat the failed deletions and uploads. An operator may have repaired the store."""
+        """An operator may have repaired the store: repeat the failed uploads, also later again."""
         self._upload_error = ""
         self._tasks.spawn(self._retry_all(), name="blob-store-retry")
 
     async def _retry_all(self) -> None:
         for digest in list(self._wrong):
-            await self._delete(digest)
-        await self._retry_uploads()
+            try:
+                await self._storage.stat(object_name(digest))
+            except BlobNotFound:
+                self._wrong.discard(digest)
+            except EagleError as error:
+                log.warning("the blob store cannot be asked for %s: %s", digest, error)
+        for digest in list(self._failed):
+            self._failed.discard(digest)
+            await self._upload(digest)
 
     async def _upload_and_retry(self, digest: Digest) -> None:
         await self._upload(digest)
-        if not self._upload_error:
-            await self._retry_uploads()
-
-    async def _retry_uploads(self) -> None:
+        if self._upload_error:
+            return
         failed = list(self._failed)
         self._failed.clear()
         for each in failed:

@@ -61,7 +61,7 @@ IDLE_S = 3.0
 _FULL_SCAN_S = 60.0
 """Interval of scans that stat every file."""
 _PAUSE_FACTOR = 10
-"""After a scan, changes wait for so many times its CPU time. 20,000 files take about 2 s."""
+"""The pause after a scan is this many times its CPU time. A scan of 20,000 files takes 2 s."""
 _DEDUPE_INTERVAL_S = 0.5
 _VERIFY_TIMEOUT_S = 5.0
 """How long a client waits for verification before the blob is downloaded instead."""
@@ -551,8 +551,21 @@ class ExternalFiles:
                 copies = list(filter(self._is_duplicate, self._cache.external_blobs()))
             idle_since = {d: now if self._is_used(d) else idle_since.get(d, now) for d in copies}
             for digest in [d for d, since in idle_since.items() if now - since >= self._idle_s]:
-                if digest in self._cache.external_blobs() and not self._is_used(digest):
+                if await self._is_unchanged(digest) and not self._is_used(digest):
                     await self._cache.space.drop(digest, is_duplicate=True)
+
+    async def _is_unchanged(self, digest: Digest) -> bool:
+        """Whether the offered file is still there. The last scan may be many seconds old."""
+        if (external := self._cache.external_blobs().get(digest)) is None:
+            return False
+        try:
+            await external.disk.run(external.open)
+        except ExternalFileChanged:
+            self.file_changed(digest)
+            return False
+        except (DiskFailure, Overloaded):
+            return False
+        return digest in self._cache.external_blobs()
 
     def _is_duplicate(self, digest: Digest) -> bool:
         store, _ = self._files.get(digest, (None, None))

@@ -135,6 +135,10 @@ async def test_a_reload_repeats_a_failed_upload(tmp_path: Path, store: Path) -> 
         digest = here.registry.add_random(STORED)
         await pull_blob(node, digest)
         await node.until_status(lambda status: "then reload the node" in str(status["problems"]))
+        for count in (2, 3):
+            node.process.signal(signal.SIGHUP)
+            await node.until_logged("in the blob store", count=count)
+        assert problems(await node.status())
         in_the_way.unlink()
         node.process.signal(signal.SIGHUP)
         await _until_stored(store, digest)

@@ -41,6 +41,7 @@ async def running_store(
     directory: Path, **options: Any
 ) -> AsyncIterator[tuple[ExternalFiles, BlobCache]]:
     metrics = options.pop("metrics", Metrics())
+    scan_s = options.pop("scan_s", 0.05)
     config = Config(containerd_store=directory / "root", **options)
     async with make_cache(directory / "cache") as cache:
         store = ExternalFiles(
@@ -49,7 +50,7 @@ async def running_store(
             cache=cache,
             metrics=metrics,
             index=directory / "containerd-store.sqlite",
-            scan_s=0.05,
+            scan_s=scan_s,
             idle_s=0.3,
         )
         async with store, background(store.run(), name="containerd store"):
@@ -120,6 +121,19 @@ async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
         await until(lambda: store.statuses()[0].corrupt == 1)
         put(tmp_path, DATA[0])
         await until_offered(cache, digest)
+
+
+async def test_a_copy_stays_if_the_stores_file_was_deleted_after_the_last_scan(
+    tmp_path: Path,
+) -> None:
+    put(tmp_path, DATA[0])
+    async with running_store(tmp_path, containerd_dedupe=True, scan_s=3600) as (_, cache):
+        digest = digest_of(DATA[0])
+        await until_offered(cache, digest)
+        await ingest(cache, DATA[0])
+        blob_path(tmp_path, digest).unlink()
+        await until(lambda: not (cache.external_blobs() and cache.has_own_copy(digest)))
+        assert cache.has_own_copy(digest)
 
 
 async def test_an_idle_copy_is_dropped_unless_pinned(tmp_path: Path) -> None:
