@@ -126,12 +126,15 @@ async def test_a_replaced_file_is_detected_on_each_use(tmp_path: Path) -> None:
 async def test_a_copy_stays_if_the_stores_file_was_deleted_after_the_last_scan(
     tmp_path: Path,
 ) -> None:
-    put(tmp_path, DATA[0])
-    async with running_store(tmp_path, containerd_dedupe=True, scan_s=3600) as (_, cache):
-        digest = digest_of(DATA[0])
-        await until_offered(cache, digest)
+    digest = put(tmp_path, DATA[0])
+    options = {"containerd_dedupe": True, "containerd_verify_rate": 1, "scan_s": 3600}
+    async with running_store(tmp_path, **options) as (store, cache):
         await ingest(cache, DATA[0])
-        blob_path(tmp_path, digest).unlink()
+        async with opened(cache, digest):
+            await until(lambda: store.statuses()[0].unverified)
+            await store.ready(digest)
+            await until_offered(cache, digest)
+            blob_path(tmp_path, digest).unlink()
         await until(lambda: not (cache.external_blobs() and cache.has_own_copy(digest)))
         assert cache.has_own_copy(digest)
 
