@@ -481,9 +481,12 @@ class CachedImages(Struct, frozen=True):
         if not (free := [digest for digest in own if digest not in needed]):
             why = f"{needed[own[0]]} has the same layers and is pinned"
             raise ApiError(f"{why}; unpin it first", status=409)
+        had_pin = any(map(self.cache.space.has_pin, free))
         await self.cache.space.pin(*image.sizes.keys() - needed, pinned=False)  # also lost ones
         if all(map(self.cache.space.is_pinned, free)):
             return f"unpinned, but it stays: {_IS_REPLICA}"
+        if not had_pin:
+            return "it had no pin; after its tag has moved, an image is listed by its digest"
         return "may be evicted"
 
     async def _evict(self, image: KnownImage, own: list[Digest]) -> str:

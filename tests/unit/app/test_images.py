@@ -146,7 +146,8 @@ async def test_a_pinned_image_cannot_be_evicted(node: CachedImages) -> None:
     assert await pins(node) == {f"{NGINX}:1.27": True}
     with pytest.raises(ApiError, match="is pinned; unpin it first"):
         await node.act("nginx:1.27", "evict")
-    await node.act("nginx:1.27", "unpin")
+    assert (await node.act("nginx:1.27", "unpin")).text == "may be evicted"
+    assert "it had no pin" in (await node.act("nginx:1.27", "unpin")).text
     assert (await node.act("nginx:1.27", "evict")).text == "evicted, 195.3 KiB freed"
     assert (await pins(node), len(node.cache)) == ({}, 0)
 
