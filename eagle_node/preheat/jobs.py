@@ -505,13 +505,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                 preheat_task=task.id, blobs=0, have_bytes=0, ended=True, error=refusal
             )
             return dict.fromkeys(task.targets, report), None
-        reports = {}
         try:
-            reports = await self.tracker.add_task(task)
-            return reports, await self.tracker.nodes()
+            state = await self.tracker.add_task(task)
         except Unavailable as error:
             log.debug("preheat task %s: %s", task.id, error)
-            return reports, None
+            return {}, None
+        return state.reports, state.nodes
 
     def _note(self, number: int, **changes: Any) -> None:
         """Publish progress or a wait. It is not stored, because a job that resumes learns it."""

@@ -255,7 +255,7 @@ class Webhooks:
         return app
 
     async def _authorize(self, request: web.Request) -> None:
-        """Raise `ApiError` if the request is unauthorized or rate-limited."""
+        """Raise `ApiError` if the request is unauthorized."""
         if request.match_info.http_exception is not None or request.path in _HEALTH:
             return
         if why := csrf_error(request, names=self._own_names):
@@ -263,7 +263,6 @@ class Webhooks:
         if self._token is None and request.method == "POST" and not is_json(request.content_type):
             raise ApiError("without a token the body must be a JSON type", status=415)
         if self._token is None or await _has_token(request, self._token):
-            self._senders.take()
             self._has_warned = False
             return
         self._unauthenticated.take()
@@ -281,6 +280,7 @@ class Webhooks:
         return web.json_response({"healthy": True})
 
     async def _dragonfly(self, request: web.Request) -> web.Response:
+        self._senders.take()
         event, nodes, credentials = parse_dragonfly(await request.read())
         wanted = PreheatRequest(image=self._image_of(event), nodes=nodes)
         job = await self._jobs.start(wanted, credentials=credentials, just_pushed=True)
@@ -294,7 +294,9 @@ class Webhooks:
     ) -> web.Response:
         """Start a job for each image of a configured registry."""
         jobs: list[int] = []
-        for each in parse(await request.read()):
+        if pushes := parse(await request.read()):  # pulls have events too, in the same queue
+            self._senders.take()
+        for each in pushes:
             try:
                 wanted = PreheatRequest(image=self._image_of(each), nodes=self._nodes)
                 job = await self._jobs.start(wanted, just_pushed=True, is_notification=True)

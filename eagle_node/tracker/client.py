@@ -109,6 +109,14 @@ class _Disconnected(Unavailable):
     """A call has lost its connection. That alone does not count against the tracker."""
 
 
+class TaskState(Struct, frozen=True):
+    """What the trackers know about a preheat task."""
+
+    reports: dict[NodeId, TaskReport]
+    nodes: list[NodeInfo]
+    """The live nodes, also those that are no targets."""
+
+
 class TrackerClient:
     """Calls the trackers; an async context manager. Calls raise `Unavailable` if none answers.
 
@@ -307,13 +315,31 @@ class TrackerClient:
         body = encode(CountRequest(digests=frozenset(digests)))
         return (await self._ask_first("/v1/holders/count", CountReply, body)).nodes
 
-    async def add_task(self, task: PreheatTask) -> dict[NodeId, TaskReport]:
-        """Add or renew a preheat task; returns the reports of its targets.
+    async def add_task(self, task: PreheatTask) -> TaskState:
+        """Add or renew a preheat task. Raises `Unavailable` if no tracker answers.
 
-        Raises `Unavailable` if no tracker answers.
+        The next tracker gets the targets that one does not list: they may be unable to reach it.
         """
         kind = dict[CheckedNodeId, TaskReport]
-        return await self._ask_first("/v1/preheat-tasks", kind, encode(task), key=task.id)
+        reports: dict[NodeId, TaskReport] = {}
+        nodes: dict[NodeId, NodeInfo] = {}
+        errors: list[Unavailable] = []
+        has_answer = False
+        for url in self.order(task.id):
+            if has_answer and (not task.targets or self._is_backing_off(url)):
+                break
+            try:
+                reports |= await self._call(url, "/v1/preheat-tasks", kind, encode(task))
+                listed = await self._call(url, "/v1/nodes", list[NodeInfo], b"")
+            except Unavailable as error:
+                errors.append(error)
+                continue
+            has_answer = True
+            nodes = {each.node_id: each for each in listed} | nodes
+            task = replace(task, targets=tuple(x for x in task.targets if x not in nodes))
+        if not has_answer:
+            raise _no_answer(errors)
+        return TaskState(reports, list(nodes.values()))
 
     async def cancel_task(self, task_id: str) -> None:
         """Remove a preheat task from all trackers. Where that fails, it expires."""

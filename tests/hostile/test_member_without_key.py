@@ -210,7 +210,7 @@ async def test_a_job_at_a_configured_tracker_runs_without_the_nodes_login(tmp_pa
                 await tracker.announce(
                     Announcement(node=NodeInfo(node_id=LIAR, host="127.0.0.1", port=9))
                 )
-                return any(each.ended for each in (await tracker.add_task(task)).values())
+                return any(each.ended for each in (await tracker.add_task(task)).reports.values())
 
             await until(has_ended)
         assert set(here.registry.authorizations) == {None}

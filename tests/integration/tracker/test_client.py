@@ -17,7 +17,7 @@ from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, rendezvous
 from eagle_node.download.holders import find_holders
 from eagle_node.tracker.client import TrackerClient
-from eagle_node.tracker.messages import MAX_BODY, Announcement
+from eagle_node.tracker.messages import MAX_BODY, Announcement, PreheatTask, TaskReport
 from tests.integration.tracker.support import RunningTracker, tracker
 from tests.support.postgres import postgres
 from tests.support.registry import free_port
@@ -119,6 +119,27 @@ async def test_the_next_tracker_answers_for_a_dead_one_which_is_asked_last(
     first.client.trackers = [first.url, NOWHERE]
     await first.client.plan(request(2, digest=digest_of(NOWHERE, first.url)))
     assert all(first.client.order(each) == [first.url, NOWHERE] for each in DIGESTS)
+
+
+async def test_a_preheat_task_reaches_each_target_at_a_tracker_that_lists_it(
+    first: RunningTracker, second: RunningTracker
+) -> None:
+    """Each target reaches only one of them."""
+    reached = {node_id(2): first, node_id(3): second}
+    for number, each in ((2, first), (3, second)):
+        await each.announce(Announcement(node=node(1)), Announcement(node=node(number)))
+    client = first.client
+    client.trackers = [first.url, second.url]
+    task = PreheatTask(
+        id=f"{node_id(1)}-1", registry="r", repository="a", blobs=(), targets=tuple(reached)
+    )
+    report = TaskReport(preheat_task=task.id, blobs=0, have_bytes=0, ended=True)
+    await client.add_task(task)
+    for target, each in reached.items():
+        assert len(await client.claim(each.url, target, [report])) == 1
+    state = await client.add_task(task)
+    assert state.reports == dict.fromkeys(reached, report)
+    assert {each.node_id for each in state.nodes} == {node_id(1), *reached}
 
 
 async def test_an_unreachable_node_leaves_the_answers_of_all_trackers(

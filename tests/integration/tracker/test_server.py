@@ -229,12 +229,12 @@ async def test_only_a_node_itself_reports_and_ends_its_jobs(server: RunningTrack
     assert await post(owner, "preheat-tasks", task) == 403
     for host, number in ((owner, owner), (target, target), (other, owner), (other, target)):
         assert await post(host, "announce", Announcement(node=node(number))) == 200
-    assert await server.client.add_task(task) == {}
+    assert (await server.client.add_task(task)).reports == {}
     for path, message in (("/claim", claim), ("/cancel", task_id), ("", task)):
         assert await post(other, f"preheat-tasks{path}", message) == 403
-    assert await server.client.add_task(task) == {}
+    assert (await server.client.add_task(task)).reports == {}
     assert await post(target, "preheat-tasks/claim", claim) == 200
-    assert await server.client.add_task(task) == {node_id(target): report}
+    assert (await server.client.add_task(task)).reports == {node_id(target): report}
     server.now = 61.0
     await post(other, "announce", Announcement(node=node(target)))
     assert await post(other, "preheat-tasks/claim", claim) == 200
