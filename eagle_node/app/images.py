@@ -486,7 +486,7 @@ class CachedImages(Struct, frozen=True):
         if all(map(self.cache.space.is_pinned, free)):
             return f"unpinned, but it stays: {_IS_REPLICA}"
         if not had_pin:
-            return "it had no pin; after its tag has moved, an image is listed by its digest"
+            return "it had no pin; if its tag has moved, unpin the former image by its digest"
         return "may be evicted"
 
     async def _evict(self, image: KnownImage, own: list[Digest]) -> str:

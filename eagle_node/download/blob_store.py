@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import logging
 import math
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from eagle_node.cache.blob_file import BlobFile
@@ -62,10 +62,12 @@ class BlobStore:
         self._upload_error = ""
         """Why the last upload has failed; empty if it has succeeded."""
         self._failed: set[Digest] = set()
-        """Cached blobs whose upload has failed. Each gets one automatic retry: it may never fit."""
+        """Cached blobs whose upload has failed."""
+        self._retried: set[Digest] = set()
+        """Those that have had their one automatic retry. A store may never take a blob."""
         self._wrong: set[Digest] = set()
         """Blobs whose wrong bytes are still in the store. Lookups skip them."""
-        cache.space.on_drop.append(self._failed.discard)
+        cache.space.on_drop.append(self._forget_failure)
 
     async def aclose(self) -> None:
         """Stop lookups and uploads; what was not uploaded whole is not in the store."""
@@ -85,7 +87,7 @@ class BlobStore:
             yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
         if self._wrong:
             text = f"the blob store holds wrong bytes in {object_name(min(self._wrong))}"
-            remedy = "delete it, then reload the node"
+            remedy = "delete it, and restart the node"
             yield warning("blob-store", text, f"{remedy}; that blob comes from the registry")
 
     async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
@@ -172,31 +174,24 @@ class BlobStore:
         self._tasks.spawn(self._upload_and_retry(digest), name=f"blob-store-{short_digest(digest)}")
 
     def retry(self) -> None:
-        """An operator may have repaired the store: repeat the failed uploads, also later again."""
+        """Repeat all failed uploads. An operator may have repaired the store."""
         self._upload_error = ""
-        self._tasks.spawn(self._retry_all(), name="blob-store-retry")
-
-    async def _retry_all(self) -> None:
-        for digest in list(self._wrong):
-            try:
-                await self._storage.stat(object_name(digest))
-            except BlobNotFound:
-                self._wrong.discard(digest)
-            except EagleError as error:
-                log.warning("the blob store cannot be asked for %s: %s", digest, error)
-        for digest in list(self._failed):
-            self._failed.discard(digest)
-            await self._upload(digest)
+        self._tasks.spawn(self._upload_each(list(self._failed)), name="blob-store-retry")
 
     async def _upload_and_retry(self, digest: Digest) -> None:
         await self._upload(digest)
-        if self._upload_error:
-            return
-        failed = list(self._failed)
-        self._failed.clear()
-        for each in failed:
-            await self._upload(each)
-            self._failed.discard(each)
+        if not self._upload_error:
+            due = self._failed - self._retried
+            self._retried |= due
+            await self._upload_each(due)
+
+    async def _upload_each(self, digests: Iterable[Digest]) -> None:
+        for digest in digests:
+            await self._upload(digest)
+
+    def _forget_failure(self, digest: Digest) -> None:
+        self._failed.discard(digest)
+        self._retried.discard(digest)
 
     async def _has(self, name: str, size: int) -> bool:
         """Whether the store has the object already: the blob may have come from there."""
@@ -221,6 +216,7 @@ class BlobStore:
                     await self._storage.upload(name, chunks, size=file.size)
                     self._upload_error = ""
                     self._wrong.discard(digest)
+                self._forget_failure(digest)
             except (EagleError, OSError) as error:
                 log.warning("cannot keep %s in the blob store: %s", digest, error)
                 if self._cache.is_whole(digest):  # else the fault is that of the cache

@@ -47,6 +47,9 @@ from eagle_node.registry.responses import MANIFESTS
 log = logging.getLogger(__name__)
 MAX_EVENTS = 256
 """Events that are read per notification. distribution sends one or a few."""
+_MAX_SMALL_BODY = 8 << 10
+"""Bytes of an event that is not rate-limited, unless it is a push. A registry sends an event for
+each pull. It repeats one that is refused, and its pushes wait meanwhile."""
 _MAX_BODY = 1 << 20
 _RATE = 10.0
 """Requests per second."""
@@ -294,7 +297,10 @@ class Webhooks:
     ) -> web.Response:
         """Start a job for each image of a configured registry."""
         jobs: list[int] = []
-        if pushes := parse(await request.read()):  # pulls have events too, in the same queue
+        body = await request.read()
+        if len(body) > _MAX_SMALL_BODY:
+            self._senders.take()
+        if pushes := parse(body):
             self._senders.take()
         for each in pushes:
             try:

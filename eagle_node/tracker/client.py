@@ -318,7 +318,7 @@ class TrackerClient:
     async def add_task(self, task: PreheatTask) -> TaskState:
         """Add or renew a preheat task. Raises `Unavailable` if no tracker answers.
 
-        The next tracker gets the targets that one does not list: they may be unable to reach it.
+        While a target is not listed, the next tracker is asked too: it may reach only that one.
         """
         kind = dict[CheckedNodeId, TaskReport]
         reports: dict[NodeId, TaskReport] = {}
@@ -326,17 +326,17 @@ class TrackerClient:
         errors: list[Unavailable] = []
         has_answer = False
         for url in self.order(task.id):
-            if has_answer and (not task.targets or self._is_backing_off(url)):
+            if has_answer and (nodes.keys() >= set(task.targets) or self._is_backing_off(url)):
                 break
             try:
-                reports |= await self._call(url, "/v1/preheat-tasks", kind, encode(task))
+                reported = await self._call(url, "/v1/preheat-tasks", kind, encode(task))
                 listed = await self._call(url, "/v1/nodes", list[NodeInfo], b"")
             except Unavailable as error:
                 errors.append(error)
                 continue
             has_answer = True
+            reports = reported | reports
             nodes = {each.node_id: each for each in listed} | nodes
-            task = replace(task, targets=tuple(x for x in task.targets if x not in nodes))
         if not has_answer:
             raise _no_answer(errors)
         return TaskState(reports, list(nodes.values()))

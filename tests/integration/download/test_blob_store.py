@@ -149,7 +149,7 @@ async def test_a_corrupt_stored_blob_fails_no_preheat_and_is_replaced(
     await until(lambda: not list(node.blob_store.problems()))
 
 
-async def test_a_corrupt_blob_in_a_read_only_store_fails_one_pull_and_is_reported_until_deleted(
+async def test_a_corrupt_blob_in_a_read_only_store_fails_one_pull_and_is_reported(
     node: LocalNode, store: Store
 ) -> None:
     await store.put(bytes(len(DATA)))
@@ -159,9 +159,6 @@ async def test_a_corrupt_blob_in_a_read_only_store_fails_one_pull_and_is_reporte
     await node.until_idle()
     assert await node.read(BLOB) == DATA
     assert any(f"wrong bytes in {OBJECT}" in each.text for each in node.blob_store.problems())
-    await store.memory.delete_async(OBJECT)
-    node.blob_store.retry()
-    await until(lambda: "wrong bytes" not in str(list(node.blob_store.problems())))
 
 
 async def test_a_corrupt_stored_blob_that_also_breaks_off_fails_only_one_pull(

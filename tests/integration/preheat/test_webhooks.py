@@ -158,13 +158,18 @@ async def test_a_flood_without_the_token_does_not_block_senders(tmp_path: Path, 
         assert (await http.request("POST", base + JOBS, json={}, headers=HEADERS)).status == 400
 
 
-async def test_the_events_of_pulls_are_not_limited(tmp_path: Path, base: str) -> None:
+async def test_the_events_of_pulls_are_limited_only_if_they_are_large(
+    tmp_path: Path, base: str
+) -> None:
     """A registry repeats a refused event, and those of pushes wait behind it."""
     pull = {"events": [{"action": "pull"}]}
     async with eagle_node(tmp_path, *flags(tmp_path, base)):
         url = f"{base}/v1/notifications"
         posts = (http.request("POST", url, json=pull, headers=HEADERS) for _ in range(300))
         assert {each.status for each in await asyncio.gather(*posts)} == {202}
+        large = pull | {"padding": "x" * 10_000}
+        posts = (http.request("POST", url, json=large, headers=HEADERS) for _ in range(300))
+        assert 429 in {each.status for each in await asyncio.gather(*posts)}
 
 
 async def test_a_cached_404_fails_no_job_whose_webhook_was_early(

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.tasks import background
@@ -140,6 +141,11 @@ async def test_a_preheat_task_reaches_each_target_at_a_tracker_that_lists_it(
     state = await client.add_task(task)
     assert state.reports == dict.fromkeys(reached, report)
     assert {each.node_id for each in state.nodes} == {node_id(1), *reached}
+    for each in (first, second):  # a worker cancels the task if its tracker has dropped it
+        await each.announce(Announcement(node=node(2)), Announcement(node=node(3)))
+    await client.add_task(replace(task, targets=(*reached, node_id(4))))
+    for target, each in reached.items():
+        assert len(await client.claim(each.url, target, [report])) == 1
 
 
 async def test_an_unreachable_node_leaves_the_answers_of_all_trackers(
