@@ -95,8 +95,9 @@ async def test_wrong_bytes_of_a_download_that_has_not_ended_are_not_resumed(tmp_
         url = f"{node.proxy_url}/hf/{MODEL}/resolve/main/{WEIGHTS}"
         async with aiohttp.ClientSession() as session, session.get(url) as response:
             assert await response.content.readexactly(24 * MIB) != LARGE[: 24 * MIB]
+        await node.until_logged("pull failed")
+        hub.pause_at = None  # the node may have got there, and finishes the pieces it has claimed
         await until_value(partial(node.api, "/v1/transfers"), lambda now: not now["transfers"])
-        hub.pause_at = None
         with pytest.raises(aiohttp.ClientPayloadError):
             await ask(node, f"main/{WEIGHTS}", headers={"Range": f"bytes={24 * MIB}-"})
 
