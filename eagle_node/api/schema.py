@@ -468,6 +468,12 @@ class PreheatJob(Struct, frozen=True, kw_only=True):
     error: str = ""
     include: Annotated[tuple[str, ...], about("The patterns that select a model's files.")] = ()
     waiting: Annotated[str, about("What it or its nodes wait for, as a sentence; else empty.")] = ""
+    platform_requested: Annotated[
+        bool, about("Whether the request named `platform`, so that the image must match it.")
+    ] = False
+    from_notification: Annotated[
+        bool, about("Whether a push started it. It is cancelled if the image cannot run here.")
+    ] = False
 
 
 class PreheatJobs(Struct, frozen=True, kw_only=True):

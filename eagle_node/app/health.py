@@ -63,8 +63,8 @@ class _Fault(enum.Enum):
         "with ping -M do -s SIZE), or let ICMP 'fragmentation needed' through",
     )
     TCP = (
-        "TCP is blocked from this host to {}, while gossip over UDP passes",
-        "open the peer port for TCP in the firewalls of both hosts, and between them",
+        "TCP is blocked from this host to {}, which the gossip reports as alive",
+        "open the peer port for TCP and UDP in the firewalls of both hosts, and between them",
     )
     ROUTE = (
         "this host cannot reach {}, which the gossip reports as alive",

@@ -134,9 +134,6 @@ class _JobOptions(Struct, frozen=True):
 
     credentials: Credentials = NODE_CREDENTIALS
     just_pushed: bool = False
-    is_notification: bool = False
-    strict: bool = False
-    """Whether the platform was requested explicitly, so that the image must match it."""
 
 
 class PreheatService(Struct, frozen=True, kw_only=True):
@@ -226,19 +223,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         elif request.login:
             credentials = ClientCredentials(request.login)
             self._require_current_url(image)
-        options = _JobOptions(credentials, just_pushed, is_notification, bool(request.platform))
-        waiting = [job for job in self._jobs.values() if job.state not in ENDED]
-        for job in waiting:
-            same = (job.image, job.nodes, job.platform) == (image, nodes, platform)
-            has_same_options = self._options.get(job.id) == options
-            if same and has_same_options and job.include == request.include and not job.digest:
-                return job
-        if len(waiting) >= MAX_QUEUED:
-            raise ApiError(
-                f"{len(waiting)} preheat jobs wait already; try again later",
-                status=429,
-                headers={"Retry-After": "30"},
-            )
+        options = _JobOptions(credentials, just_pushed)
         now = wall_clock()
         job = PreheatJob(
             id=max(self._jobs, default=0) + 1,
@@ -253,7 +238,20 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             size_bytes=0,
             targets=(),
             include=request.include,
+            platform_requested=bool(request.platform),
+            from_notification=is_notification,
         )
+        waiting = [each for each in self._jobs.values() if each.state not in ENDED]
+        for other in waiting:
+            is_equal = _request_of(other) == _request_of(job)
+            if is_equal and self._options.get(other.id) == options and not other.digest:
+                return other
+        if len(waiting) >= MAX_QUEUED:
+            raise ApiError(
+                f"{len(waiting)} preheat jobs wait already; try again later",
+                status=429,
+                headers={"Retry-After": "30"},
+            )
         self._spawn(job.id, options)  # first, so that an equal request joins it during the write
         await self._save(job)
         return job
@@ -306,7 +304,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
                     self._tasks.spawn(self.tracker.cancel_task(task.id), name="preheat-task-cancel")
                 await self._update(number, state="succeeded")
         except EagleError as error:
-            is_unwanted = options.is_notification and isinstance(error, NotRunnable)
+            is_unwanted = self._jobs[number].from_notification and isinstance(error, NotRunnable)
             state = "cancelled" if is_unwanted else "failed"
             await self._update(number, state=state, error=_error_text(self._jobs[number], error))
         except Exception as error:
@@ -370,12 +368,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             platform=job.platform,
             credentials=options.credentials,
             just_pushed=options.just_pushed,
-            strict=options.strict,
+            strict=job.platform_requested,
             imports=self.imports,
         )
         if not resolved.blobs:
             raise NotRunnable(f"{job.image} has no blobs, so there is nothing to preheat")
-        if options.is_notification:
+        if job.from_notification:
             read = partial(self.worker.read_config, image.repository, options.credentials)
             await require_runnable(resolved.top, job.platform, read, image=job.image)
         return PreheatTask(
@@ -555,6 +553,12 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         """
         checksum = zlib.crc32(f"{job.created_at} {manifest}".encode())
         return f"{self.node().node_id}-{job.id}.{checksum:08x}"
+
+
+def _request_of(job: PreheatJob) -> tuple[object, ...]:
+    """What was asked for."""
+    content = (job.image, job.include, job.platform, job.platform_requested)
+    return (*content, job.nodes, job.from_notification)
 
 
 def _error_text(job: PreheatJob, error: EagleError) -> str:

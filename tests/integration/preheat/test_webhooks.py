@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from yarl import URL
 
+from eagle_node.api.client import ApiClient
 from eagle_node.common.values import digest_of
 from eagle_node.preheat.targets import ENDED
 from eagle_node.registry.responses import OCI_INDEX
@@ -102,6 +103,30 @@ async def test_a_push_preheats_no_other_platform_and_no_build_cache(
         other_config, _ = images["s390x"].blobs
         sent = (*images[own].blobs, *signature.blobs, other_config)
         assert set(await here.registry.blob_bytes()) == set(map(digest_of, sent))
+
+
+async def test_a_job_that_resumes_after_a_crash_preheats_no_other_platform(
+    tmp_path: Path, base: str
+) -> None:
+    """The jobs wait for the manifest, which is pushed only while the node is down."""
+    other = documents.image("other", architecture="s390x")
+    digest = digest_of(other.body)
+    target = {"mediaType": other.media_type, "repository": REPOSITORY, "digest": digest}
+    async with site(tmp_path) as here:
+        node = await here.node("a", *flags(tmp_path, base))
+        event = {"action": "push", "target": target | {"url": here.registry.url}}
+        url = f"{base}/v1/notifications"
+        await http.request("POST", url, json={"events": [event]}, headers=HEADERS)
+        async with ApiClient(node.api_url) as api:
+            await api.preheat((await api.preheat_job(1)).image, platform="linux/riscv64")
+        await node.kill()
+        await other.push(here.registry, REPOSITORY)
+        await node.start()
+        found = await until_value(
+            partial(node.api, "/v1/preheat"),
+            lambda now: all(job["state"] in ENDED for job in now["jobs"]),
+        )
+        assert {job["id"]: job["state"] for job in found["jobs"]} == {1: "cancelled", 2: "failed"}
 
 
 @pytest.mark.slow
