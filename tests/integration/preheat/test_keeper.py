@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,11 @@ ACCEPT = {"Accept": ", ".join(MANIFESTS)}
 
 def states(status: dict[str, Any]) -> list[str]:
     return [each["state"] for each in status["kept"]]
+
+
+async def kept_mib(node: Node) -> list[int]:
+    entries = (await node.status())["kept"]
+    return [each["size"] // MIB for each in entries if each["state"] == "kept"]
 
 
 def keep_problems(status: dict[str, Any]) -> list[str]:
@@ -430,14 +436,22 @@ async def test_an_image_follows_a_new_import_of_its_name(tmp_path: Path) -> None
     images = [random_image(tmp_path / str(size), [size * MIB]) for size in (1, 2)]
     async with scripted_site(tmp_path, "--keep", IMAGE) as here:
         (node,) = await Hosts(here).cluster("a")
-
-        async def kept_mib() -> list[int]:
-            entries = (await node.status())["kept"]
-            return [each["size"] // MIB for each in entries if each["state"] == "kept"]
-
         for size, image in enumerate(images, 1):
             await commands.imported(node, image.layout, IMAGE)
-            await until_value(kept_mib, [size].__eq__)
+            await until_value(partial(kept_mib, node), [size].__eq__)
+
+
+async def test_a_model_follows_an_import_of_its_name_in_other_capitals(tmp_path: Path) -> None:
+    (directory := tmp_path / "model").mkdir()
+    async with (
+        running_hub() as hub,
+        scripted_site(tmp_path, "--keep", "hf://Org/Model", *hub.flags) as here,
+    ):
+        (node,) = await Hosts(here).cluster("a")
+        for size in (1, 2):
+            (directory / "model.safetensors").write_bytes(bytes(size * MIB))
+            await commands.imported(node, directory, "hf://org/model")
+            await until_value(partial(kept_mib, node), [size].__eq__)
 
 
 async def test_a_failed_entry_is_downloading_once_its_bytes_arrive(tmp_path: Path) -> None:

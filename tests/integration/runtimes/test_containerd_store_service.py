@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import groupby, pairwise
@@ -16,7 +17,7 @@ from eagle_node.common.tasks import background
 from eagle_node.common.values import Digest, digest_of
 from eagle_node.config.config import Config
 from eagle_node.runtimes.containerd_store import STORE, ContainerdStore
-from eagle_node.runtimes.external_files import ExternalFiles
+from eagle_node.runtimes.external_files import ExternalFiles, Listing
 from tests.support.waiting import until
 from tests.unit.cache.builders import content, ingest, make_cache, opened, read_back, read_now
 
@@ -42,10 +43,11 @@ async def running_store(
 ) -> AsyncIterator[tuple[ExternalFiles, BlobCache]]:
     metrics = options.pop("metrics", Metrics())
     scan_s = options.pop("scan_s", 0.05)
+    store_type = options.pop("store_type", ContainerdStore)
     config = Config(containerd_store=directory / "root", **options)
     async with make_cache(directory / "cache") as cache:
         store = ExternalFiles(
-            [ContainerdStore(config)],
+            [store_type(config)],
             verify_rate=config.containerd_verify_rate,
             cache=cache,
             metrics=metrics,
@@ -81,6 +83,24 @@ async def test_a_missing_store_is_reported_once_and_recovers(
     assert all(one.message != other.message for one, other in pairwise(lines))
     # A scan during a change of the directories may report another reason first.
     assert [level for level, _ in groupby(x.levelname for x in lines)] == ["WARNING", "INFO"] * 2
+
+
+async def test_the_scans_of_a_large_store_take_at_most_a_tenth_of_a_core(tmp_path: Path) -> None:
+    cost_s = 0.03
+    began: list[float] = []
+
+    class LargeStore(ContainerdStore):
+        def scan(self, before: Listing | None, *, full_scan: bool) -> Listing:
+            began.append(time.monotonic())
+            until_s = time.thread_time() + cost_s
+            while time.thread_time() < until_s:
+                pass
+            return super().scan(before, full_scan=full_scan)
+
+    put(tmp_path, DATA[0])
+    async with running_store(tmp_path, store_type=LargeStore):
+        await until(lambda: len(began) >= 3)
+    assert min(later - earlier for earlier, later in pairwise(began)) >= 10 * cost_s
 
 
 async def test_a_restart_reads_only_changed_files_again(tmp_path: Path) -> None:
