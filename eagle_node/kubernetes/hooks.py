@@ -146,14 +146,21 @@ async def uninstall(client: AsyncClient, daemon_set: str, timeout_s: float) -> N
 def _restoring(pod: Mapping[str, Any]) -> dict[str, Any]:
     """The containers and volumes of a pod that only restores its host.
 
-    It has no node, so it becomes ready even if the release's configuration is invalid.
+    It has no node, so it becomes ready even if the release's configuration is invalid. It keeps
+    the node's ports, so it does not start on a host that another release serves.
     """
     mirror = next(each for each in pod["initContainers"] if each["name"] == "mirror")
     arguments = ["mirror", "uninstall"]
     for flag in ("--root", "--runtime"):
         arguments += [flag, mirror["args"][mirror["args"].index(flag) + 1]]
     mounted = {each["name"] for each in mirror["volumeMounts"]}
-    idle = {"name": "eagle-node", "args": ["kubernetes", "idle"], "volumeMounts": []}
+    ports = [port for each in pod["containers"] for port in each.get("ports", ())]
+    idle = {
+        "name": "eagle-node",
+        "args": ["kubernetes", "idle"],
+        "ports": ports,
+        "volumeMounts": [],
+    }
     return {
         "initContainers": [mirror | {"args": arguments}],
         "containers": [mirror | idle],

@@ -1,11 +1,11 @@
-# `make chart` makes this file of the Helm chart 176c02d4cf48623632d96dfe06d44ebb1b3ff234b51021ab3ce9e4023a1504c8.
+# `make chart` makes this file of the Helm chart bc80b5d776c52bf2b2e0203554a755ea748dd8a9030598e69aead5f226059f06.
 ---
 # Only the containers prepare and agent get its token. The node does not use the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: eagle-node
-  namespace: eagle-node
+  namespace: "eagle-node"
   labels:
     app.kubernetes.io/name: eagle-node
     app.kubernetes.io/instance: eagle-node
@@ -15,7 +15,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: eagle-node
-  namespace: eagle-node
+  namespace: "eagle-node"
   labels:
     app.kubernetes.io/name: eagle-node
     app.kubernetes.io/instance: eagle-node
@@ -43,13 +43,13 @@ metadata:
   name: eagle-node:eagle-node
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "eagle-node:eagle-node"}
 subjects:
-  - {kind: ServiceAccount, name: eagle-node, namespace: eagle-node}
+  - {kind: ServiceAccount, name: eagle-node, namespace: "eagle-node"}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: eagle-node
-  namespace: eagle-node
+  namespace: "eagle-node"
 rules:
   - {"apiGroups":[""],"resources":["pods/status"],"verbs":["get","patch"]}
 ---
@@ -57,17 +57,17 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: eagle-node
-  namespace: eagle-node
+  namespace: "eagle-node"
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "eagle-node"}
 subjects:
-  - {kind: ServiceAccount, name: eagle-node, namespace: eagle-node}
+  - {kind: ServiceAccount, name: eagle-node, namespace: "eagle-node"}
 ---
 # The nodes look each other up by this name.
 apiVersion: v1
 kind: Service
 metadata:
   name: eagle-node
-  namespace: eagle-node
+  namespace: "eagle-node"
   labels:
     app.kubernetes.io/name: eagle-node
     app.kubernetes.io/instance: eagle-node
@@ -91,7 +91,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: eagle-node
-  namespace: eagle-node
+  namespace: "eagle-node"
   labels:
     app.kubernetes.io/name: eagle-node
     app.kubernetes.io/instance: eagle-node
@@ -112,7 +112,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: eagle-node
         # Pods restart when their configuration changes.
-        checksum/config: 8eeb3a4b04ce5d5097d2d033dc358ff8c56d630090d888d59bf2ee77b63014c4
+        checksum/config: 26be1217babb9849aa4409b7cec03bacd8230e5a21b1672342bcff3887dcb975
     spec:
       serviceAccountName: eagle-node
       automountServiceAccountToken: false

@@ -30,7 +30,7 @@ from tests.kubernetes.cluster import (
     conditions,
     kubernetes,
 )
-from tests.kubernetes.release import NAME, App, Release, eventually
+from tests.kubernetes.release import NAME, REPOSITORY, App, Release, eventually
 from tests.kubernetes.tools import IMAGE, obstacle
 from tests.support import GIB, MIB, http, write
 from tests.support.hub import TOKEN, Hub, running_hub
@@ -498,6 +498,25 @@ class TestWaysToInstall:
         await release.install({"config": {"peer-port": 15301}, **ALL_AT_ONCE})
         await release.helm("upgrade", values={"config": {"tag-ttl": "5min0"}, **ALL_AT_ONCE})
         await release.helm("uninstall", "--wait")
+
+    async def test_the_hook_of_a_second_release_restores_no_host(self, release: Release) -> None:
+        await release.install(ALL_AT_ONCE)
+        helm = partial(release.cluster.tool, "helm", "--namespace", NAME)
+        await helm("install", "second", str(CHART), f"--set=image.repository={REPOSITORY}")
+        with pytest.raises(CommandFailed, match="pre-delete"):
+            await helm("uninstall", "second", "--timeout=45s")
+        hosts = await release.kubectl(
+            "get",
+            "pods",
+            "-l",
+            "app.kubernetes.io/instance=second,!job-name",
+            "-o",
+            "jsonpath={.items[*].spec.nodeName}",
+        )
+        await helm("uninstall", "second", "--no-hooks")
+        await release.kubectl("delete", "jobs", "--all")
+        await release.helm("uninstall", "--wait")
+        assert not hosts.strip()
 
     async def test_a_release_without_its_daemon_set_is_uninstalled(self, release: Release) -> None:
         with pytest.raises(CommandFailed, match="memory limit"):

@@ -130,7 +130,7 @@ kind: {{ $each }}
 metadata:
   name: {{ $name }}
   {{- if not $.isCluster }}
-  namespace: {{ $.root.Release.Namespace }}
+  namespace: {{ $.root.Release.Namespace | quote }}
   {{- end }}
   {{- if $.event }}
   {{- include "eagle-node.hook" (dict "event" $.event "weight" -1) | nindent 2 }}
@@ -143,7 +143,7 @@ rules:
 {{- else }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ quote $name }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ $.name }}, namespace: {{ $.root.Release.Namespace }}}
+  - {kind: ServiceAccount, name: {{ $.name }}, namespace: {{ $.root.Release.Namespace | quote }}}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -154,7 +154,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ .name }}
-  namespace: {{ .root.Release.Namespace }}
+  namespace: {{ .root.Release.Namespace | quote }}
   {{- if .event }}
   {{- include "eagle-node.hook" (dict "event" .event "weight" -1) | nindent 2 }}
   {{- end }}
@@ -169,7 +169,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ .name }}
-  namespace: {{ .root.Release.Namespace }}
+  namespace: {{ .root.Release.Namespace | quote }}
   {{- include "eagle-node.hook" (dict "event" .event "weight" 1) | nindent 2 }}
 spec:
   backoffLimit: 0

@@ -11,7 +11,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ .Release.Name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "eagle-node.selector" . | nindent 4 }}
   annotations:
