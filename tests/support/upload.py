@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from functools import partial
 
 from eagle_node.common.values import Digest, digest_of
 from tests.support import http
@@ -14,10 +15,11 @@ async def upload_blob(
 ) -> Digest:
     """Upload a blob in one request. ``digest`` overrides the sha256."""
     named = Digest(digest or digest_of(data))
-    begun = await http.request("POST", f"{registry.url}/v2/{repository}/blobs/uploads/")
+    request = partial(http.request, namespace=registry.namespace)
+    begun = await request("POST", f"{registry.url}/v2/{repository}/blobs/uploads/")
     location = begun.headers["Location"]
     url = f"{location}{'&' if '?' in location else '?'}digest={named}"
-    answer = await http.request("PUT", url, data=io.BytesIO(data))
+    answer = await request("PUT", url, data=io.BytesIO(data))
     assert answer.status == 201, answer.text
     return named
 
@@ -28,6 +30,9 @@ async def upload_manifest(
     """Put a manifest under a tag, or under its digest."""
     digest = digest_of(document)
     url = f"{registry.url}/v2/{repository}/manifests/{reference or digest}"
-    answer = await http.request("PUT", url, data=document, headers={"Content-Type": media_type})
+    headers = {"Content-Type": media_type}
+    answer = await http.request(
+        "PUT", url, data=document, headers=headers, namespace=registry.namespace
+    )
     assert answer.status == 201, answer.text
     return digest
