@@ -26,7 +26,7 @@ from eagle_node.common.errors import Denied, EagleError, Unavailable, UsageError
 from eagle_node.common.sqlite import TableStore, tables
 from eagle_node.common.tasks import TaskSet, monotonic
 from eagle_node.common.threads import start_thread
-from eagle_node.common.values import NodeId
+from eagle_node.common.values import Digest, NodeId, parse_digest
 from eagle_node.config.config import Config
 from eagle_node.hub.models import HubClient, Models, Selected, SelectedFile
 from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
@@ -204,11 +204,13 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         credentials: Credentials = NODE_CREDENTIALS,
         just_pushed: bool = False,
         is_notification: bool = False,
+        pushed: Digest | None = None,
     ) -> PreheatJob:
         """Start a job, or return an equal one that has yet to resolve its name: tags move.
 
         Registries send a notification for each manifest of a push, so also for the images of other
         platforms and for build caches. The job of such a notification is cancelled.
+        A job fetches the manifest that was ``pushed``, also if its tag leads to another one.
         Raises `UsageError` or `ApiError`.
         """
         try:
@@ -233,7 +235,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             state="pending",
             created_at=now,
             updated_at=now,
-            digest="",
+            digest=pushed or "",
             blobs=0,
             size_bytes=0,
             targets=(),
@@ -243,8 +245,8 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         )
         waiting = [each for each in self._jobs.values() if each.state not in ENDED]
         for other in waiting:
-            is_equal = _request_of(other) == _request_of(job)
-            if is_equal and self._options.get(other.id) == options and not other.digest:
+            is_equal = _request_of(other) == _request_of(job) and other.digest == job.digest
+            if is_equal and self._options.get(other.id) == options and not other.targets:
                 return other
         if len(waiting) >= MAX_QUEUED:
             raise ApiError(
@@ -328,7 +330,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         """Resolve the image and select the targets. A resumed job keeps its earlier selection."""
         resolve = self._resolve_model if is_model(job.image) else self._resolve_image
         task = await resolve(job, options)
-        await self._update(job.id, digest=task.manifest)  # no request joins it from now on
+        await self._update(job.id, digest=task.manifest)  # a request for its tag no longer joins it
         hosts = {each.node: each.address for each in job.targets}
         if not hosts:
             hosts = await self._select(job)
@@ -362,15 +364,20 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     async def _resolve_image(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         image = parse_image(job.image, default_registry=self.config.default_registry)
-        resolved = await resolve_image(
+        resolve = partial(
+            resolve_image,
             self.registry_client,
-            image,
             platform=job.platform,
             credentials=options.credentials,
             just_pushed=options.just_pushed,
             strict=job.platform_requested,
             imports=self.imports,
         )
+        resolved = await resolve(image)
+        if job.from_notification and job.digest not in ("", resolved.digest):
+            # The tag has moved again, or a replica of the registry lags.
+            image = replace(image, reference=parse_digest(job.digest))
+            resolved = await resolve(image)
         if not resolved.blobs:
             raise NotRunnable(f"{job.image} has no blobs, so there is nothing to preheat")
         if job.from_notification:

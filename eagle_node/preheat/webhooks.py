@@ -25,10 +25,12 @@ from msgspec import Struct
 
 from eagle_node.api.schema import PreheatJob, PreheatRequest
 from eagle_node.api.server import ApiError, json_app
-from eagle_node.common.errors import BadDigest, UsageError
+from eagle_node.common.errors import BadDigest, Unavailable, UsageError
 from eagle_node.common.http_server import csrf_error, is_json
 from eagle_node.common.net import parse_url, raw_url
 from eagle_node.common.tasks import Clock, monotonic
+from eagle_node.common.text import format_size
+from eagle_node.common.values import parse_digest
 from eagle_node.config.values import RegistryConfig
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.registry.credentials import Credentials, client_credentials
@@ -47,9 +49,6 @@ from eagle_node.registry.responses import MANIFESTS
 log = logging.getLogger(__name__)
 MAX_EVENTS = 256
 """Events that are read per notification. distribution sends one or a few."""
-_MAX_SMALL_BODY = 8 << 10
-"""Bytes of an event that is not rate-limited, unless it is a push. A registry sends an event for
-each pull. It repeats one that is refused, and its pushes wait meanwhile."""
 _MAX_BODY = 1 << 20
 _RATE = 10.0
 """Requests per second."""
@@ -66,7 +65,9 @@ class PushEvent(Struct, frozen=True):
     """Possible names of the registry, the most likely first."""
     repository: str
     reference: str
-    """The digest, or the tag if the event has no digest."""
+    """The tag, or the digest if the event has no tag."""
+    digest: str = ""
+    """Empty if the event has none."""
 
 
 def parse_distribution(body: bytes) -> list[PushEvent]:
@@ -100,11 +101,11 @@ def _pushes(events: Iterable[object]) -> list[PushEvent]:
         with suppress(ValueError):
             hosts.append(authority_of(parse_url(_text(event, "target", "url"))))
         repository = _text(event, "target", "repository")
-        reference = _text(event, "target", "digest") or _text(event, "target", "tag")
+        digest = _text(event, "target", "digest")
+        reference = _text(event, "target", "tag") or digest
         if _text(event, "action") == "push" and repository and reference:
-            pushes.append(
-                PushEvent(tuple(dict.fromkeys(filter(None, hosts))), repository, reference)
-            )
+            names = tuple(dict.fromkeys(filter(None, hosts)))
+            pushes.append(PushEvent(names, repository, reference, digest))
     return pushes
 
 
@@ -125,9 +126,10 @@ def parse_harbor(body: bytes) -> list[PushEvent]:
     pushes = []
     for resource in data["resources"][:MAX_EVENTS]:
         host = _text(resource, "resource_url").partition("/")[0]
-        reference = _text(resource, "digest") or _text(resource, "tag")
+        digest = _text(resource, "digest")
+        reference = _text(resource, "tag") or digest
         if name and host and reference:
-            pushes.append(PushEvent((host,), name, reference))
+            pushes.append(PushEvent((host,), name, reference, digest))
     return pushes
 
 
@@ -230,9 +232,8 @@ class Webhooks:
         names: tuple[str, ...] | None = None,
     ) -> None:
         self._jobs = jobs
-        by_origin = registries_by_origin(registries)
-        self._names = {each.name: each.name for each in registries}
-        self._names |= {authority_of(origin): name for origin, name in by_origin.items()}
+        self._endpoints = jobs.registry_client.endpoints
+        self._names = _names_by_host(registries)
         self._token = token
         self._own_names = names
         self._nodes = nodes
@@ -295,26 +296,40 @@ class Webhooks:
     async def _notified(
         self, parse: Callable[[bytes], list[PushEvent]], request: web.Request
     ) -> web.Response:
-        """Start a job for each image of a configured registry."""
+        """Start a job for each image of a configured registry.
+
+        A registry repeats a refused event, and all later ones wait meanwhile. So an event is
+        refused only if it is a push that a later attempt can preheat.
+        """
         jobs: list[int] = []
-        body = await request.read()
-        if len(body) > _MAX_SMALL_BODY:
-            self._senders.take()
-        if pushes := parse(body):
+        try:
+            pushes = parse(await request.read())
+        except web.HTTPRequestEntityTooLarge:
+            limit = format_size(_MAX_BODY)
+            log.warning("webhook from %s: it is ignored: it has over %s", request.remote, limit)
+            pushes = []
+        if pushes:
             self._senders.take()
         for each in pushes:
             try:
-                wanted = PreheatRequest(image=self._image_of(each), nodes=self._nodes)
-                job = await self._jobs.start(wanted, just_pushed=True, is_notification=True)
+                job = await self._jobs.start(
+                    PreheatRequest(image=self._image_of(each), nodes=self._nodes),
+                    just_pushed=True,
+                    is_notification=True,
+                    pushed=parse_digest(each.digest) if each.digest else None,
+                )
                 jobs.append(job.id)
             except (UsageError, BadDigest) as error:
                 log.info("a push is not preheated: %s", error)
         return web.json_response({"jobs": jobs}, status=202)
 
     def _image_of(self, event: PushEvent) -> str:
+        """Raises `UsageError`, or `Unavailable` if the node has yet to apply the registry."""
         registry = next((self._names[host] for host in event.hosts if host in self._names), None)
         if registry is None:
             named = ", ".join(host[:100] for host in event.hosts) or "(no host)"
+            if not _names_by_host(self._endpoints.next_registries).keys().isdisjoint(event.hosts):
+                raise Unavailable(f"this node has not yet applied the registry at {named}")
             raise UsageError(
                 f"{named} is not a configured registry of this node; add it with --registry "
                 "NAME=URL"
@@ -324,6 +339,13 @@ class Webhooks:
             return str(ImageReference(repository, parse_reference(event.reference)))
         except BadName as error:
             raise UsageError(str(error)) from error
+
+
+def _names_by_host(registries: Sequence[RegistryConfig]) -> dict[str, str]:
+    """The name of each registry, by that name and by the host of its URL."""
+    by_origin = registries_by_origin(registries)
+    names = {each.name: each.name for each in registries}
+    return names | {authority_of(origin): name for origin, name in by_origin.items()}
 
 
 async def _has_token(request: web.Request, token: str) -> bool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import io
 import json
 import platform
 import re
+import signal
+import socket
 from base64 import b64encode
 from functools import partial
 from pathlib import Path
@@ -20,10 +23,10 @@ from eagle_node.common.values import digest_of
 from eagle_node.preheat.targets import ENDED
 from eagle_node.registry.responses import OCI_INDEX
 from tests.integration.content import documents
-from tests.support import http
+from tests.support import http, write
 from tests.support.images import ARCHITECTURES, Image, many_layers_image, push
 from tests.support.node import eagle_node
-from tests.support.pulls import REPOSITORY, pull_image
+from tests.support.pulls import REPOSITORY, manifest_url, pull_image
 from tests.support.registry import Notify, free_port
 from tests.support.site import site
 from tests.support.waiting import until_value
@@ -51,6 +54,14 @@ def flags(directory: Path, base: str) -> tuple[str, ...]:
 
 def preheat_request(url: str) -> dict[str, Any]:
     return {"type": "preheat", "args": {"type": "image", "url": url, "scope": "all_peers"}}
+
+
+async def notify_of(base: str, image: documents.Document, url: str, tag: str = "") -> http.Response:
+    """Send distribution's event for a push to the registry at ``url``."""
+    named = {"repository": REPOSITORY, "tag": tag, "digest": digest_of(image.body)}
+    event = {"action": "push", "target": named | {"mediaType": image.media_type, "url": url}}
+    endpoint = f"{base}/v1/notifications"
+    return await http.request("POST", endpoint, json={"events": [event]}, headers=HEADERS)
 
 
 async def test_a_push_warms_the_seeders_before_anybody_pulls(
@@ -110,13 +121,9 @@ async def test_a_job_that_resumes_after_a_crash_preheats_no_other_platform(
 ) -> None:
     """The jobs wait for the manifest, which is pushed only while the node is down."""
     other = documents.image("other", architecture="s390x")
-    digest = digest_of(other.body)
-    target = {"mediaType": other.media_type, "repository": REPOSITORY, "digest": digest}
     async with site(tmp_path) as here:
         node = await here.node("a", *flags(tmp_path, base))
-        event = {"action": "push", "target": target | {"url": here.registry.url}}
-        url = f"{base}/v1/notifications"
-        await http.request("POST", url, json={"events": [event]}, headers=HEADERS)
+        await notify_of(base, other, here.registry.url)
         async with ApiClient(node.api_url) as api:
             await api.preheat((await api.preheat_job(1)).image, platform="linux/riscv64")
         await node.kill()
@@ -183,18 +190,59 @@ async def test_a_flood_without_the_token_does_not_block_senders(tmp_path: Path, 
         assert (await http.request("POST", base + JOBS, json={}, headers=HEADERS)).status == 400
 
 
-async def test_the_events_of_pulls_are_limited_only_if_they_are_large(
-    tmp_path: Path, base: str
+@pytest.mark.parametrize(("count", "size"), [(300, 0), (300, 10_000), (1, 2 << 20)])
+async def test_no_event_of_a_pull_is_refused(
+    tmp_path: Path, base: str, count: int, size: int
 ) -> None:
     """A registry repeats a refused event, and those of pushes wait behind it."""
-    pull = {"events": [{"action": "pull"}]}
+    pull = json.dumps({"events": [{"action": "pull"}], "padding": "x" * size}).encode()
     async with eagle_node(tmp_path, *flags(tmp_path, base)):
-        url = f"{base}/v1/notifications"
-        posts = (http.request("POST", url, json=pull, headers=HEADERS) for _ in range(300))
+        post = partial(http.request, "POST", f"{base}/v1/notifications", headers=HEADERS)
+        posts = (post(data=io.BytesIO(pull)) for _ in range(count))
         assert {each.status for each in await asyncio.gather(*posts)} == {202}
-        large = pull | {"padding": "x" * 10_000}
-        posts = (http.request("POST", url, json=large, headers=HEADERS) for _ in range(300))
-        assert 429 in {each.status for each in await asyncio.gather(*posts)}
+
+
+async def test_a_push_is_refused_while_its_registry_waits_to_be_applied(
+    tmp_path: Path, base: str
+) -> None:
+    """So the registry repeats it. A job for a registry that never answers keeps the node busy."""
+    table = '[[registry]]\nname = "r.example"\nurl = "{}"\n'.format
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        old_url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        config = write(tmp_path / "config.toml", table(old_url))
+        new_url = f"http://127.0.0.1:{free_port()}"
+        async with (
+            eagle_node(tmp_path, "--config", str(config), *flags(tmp_path, base)) as node,
+            ApiClient(node.api_url) as api,
+        ):
+            notify = partial(notify_of, base, documents.image("app"), new_url)
+            assert (await notify()).json() == {"jobs": []}
+            job = await api.preheat("r.example/app")
+            write(config, table(new_url))
+            node.process.signal(signal.SIGHUP)
+            await until_value(notify, lambda answer: answer.status == 503)
+            await api.cancel_preheat(job.id)
+            await node.until_logged("starts again")
+
+
+async def test_a_pushed_tag_is_served_in_an_outage(tmp_path: Path, base: str) -> None:
+    """A late event for the tag's former image fetches that, and does not move the tag back."""
+    former, latest = documents.image("former"), documents.image("latest")
+    async with site(tmp_path, "--tag-ttl=0") as here:
+        node = await here.node("a", *flags(tmp_path, base))
+        for each in (former, latest):
+            await each.push(here.registry, REPOSITORY, "1.2")
+        for each in (latest, former):
+            (job,) = (await notify_of(base, each, here.registry.url, tag="1.2")).json()["jobs"]
+            read = partial(node.api, f"/v1/preheat/{job}")
+            await until_value(read, lambda now: now["state"] == "succeeded")
+        assert len(await here.registry.blob_bytes()) == len(former.blobs + latest.blobs)
+        await here.registry.process.kill()
+        accept = {"Accept": latest.media_type}
+        for reference, image in (("1.2", latest), (digest_of(former.body), former)):
+            assert (
+                await http.get(manifest_url(node, reference), headers=accept)
+            ).body == image.body
 
 
 async def test_a_cached_404_fails_no_job_whose_webhook_was_early(

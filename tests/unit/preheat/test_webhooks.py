@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from msgspec import convert
+from msgspec.structs import replace
 
 from eagle_node.api.schema import PreheatJob
 from eagle_node.api.server import ApiError
@@ -25,7 +26,7 @@ from eagle_node.registry.credentials import NODE_CREDENTIALS, ClientCredentials
 from tests.support.images import MANIFEST_TYPE
 
 DIGEST = "sha256:" + "0" * 64
-PUSHED = PushEvent(("r.example:5000",), "team/app", DIGEST)
+PUSHED = PushEvent(("r.example:5000",), "team/app", "1.2", DIGEST)
 URL = "https://r.example:5000/v2/team/app/manifests/1.2"
 TARGET = {"mediaType": MANIFEST_TYPE, "digest": DIGEST, "repository": "team/app", "url": URL}
 TARGET["tag"] = "1.2"
@@ -37,7 +38,7 @@ def notification(**changes: object) -> bytes:
     return json.dumps({"events": [1, event | changes]}).encode()
 
 
-def test_a_manifest_push_has_its_digest_and_both_host_names() -> None:
+def test_a_manifest_push_has_its_tag_its_digest_and_both_host_names() -> None:
     assert parse_distribution(notification()) == [PUSHED]
     (found,) = parse_distribution(notification(request={"host": "other"}))
     assert found.hosts == ("other", "r.example:5000")
@@ -69,7 +70,7 @@ def test_kraken_writes_capitals_and_no_media_type() -> None:
     """Harbor says that everything is docker's; an OCI image is preheated all the same."""
     target = {"MediaType": "x", "Digest": DIGEST, "Repository": "team/app", "Url": URL}
     body = json.dumps({"Events": [{"Action": "push", "Target": target}]}).encode()
-    assert parse_kraken(body) == [PUSHED]
+    assert parse_kraken(body) == [replace(PUSHED, reference=DIGEST)]
 
 
 def test_deeply_nested_kraken_events_are_ignored() -> None:
