@@ -392,6 +392,11 @@ class Window:
         with self._lock:
             return any(run.start <= each.offset < run.stop for each in self._fetching())
 
+    @property
+    def has_cursors(self) -> bool:
+        """Whether a client or another node reads it, or waits to."""
+        return bool(self._cursors)
+
     def awaits_upload(self, run: ByteRange) -> bool:
         """Whether it slides, and an upload of ``run`` would advance a cursor."""
         with self._lock:

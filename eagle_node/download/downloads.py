@@ -1,7 +1,7 @@
 """Runs the downloads of this node: from other nodes, else from the origin; then the commit.
 
 **Every download ends.** Its sources run in one task. One timer for all downloads, which calls none
-of them, watches the deadlines and the disk.
+of them, watches the deadlines and the disk. A download outlasts its clients while bytes arrive.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ class _Watched:
         self.progress = download.progress
         self.received = download.received
         self.since_progress = clock.Stopwatch()
+        self.since_use = clock.Stopwatch()
+        """Since it last got a byte, or had a client."""
 
 
 class Downloads:
@@ -74,6 +76,7 @@ class Downloads:
         metrics: Metrics,
         *,
         revoke: Revoke,
+        source_timeout_s: float,
         deadline_s: float = DEADLINE_S,
         linger_s: float = LINGER_S,
     ) -> None:
@@ -82,6 +85,7 @@ class Downloads:
         self._peers = peers
         self._metrics = metrics
         self._revoke = revoke
+        self._source_timeout_s = source_timeout_s
         self._deadline_s = deadline_s
         self.linger_s = linger_s
         self._running: dict[Digest, list[Download]] = {}
@@ -197,12 +201,23 @@ class Downloads:
         self._timer = None
         self._schedule_check()
         for download, watched in list(self._watched.items()):
+            self._end_if_abandoned(download, watched)
             try:
                 self._check(download, watched)
             except EagleError as error:
                 self._end(download, error)
             if download.finished.done():
                 watched.task.cancel()  # at each check, because a source may swallow a cancellation
+
+    def _end_if_abandoned(self, download: Download, watched: _Watched) -> None:
+        """A stalled download would keep a thread, and the next client would have to wait for it."""
+        is_stalled = download.is_waited_for and download.received == watched.received
+        if download.finished.done() or not (is_stalled and download.is_abandoned):
+            watched.since_use.restart()
+        elif watched.since_use.elapsed_s >= self._source_timeout_s:
+            error = Unavailable(f"{download.digest} has stalled, and its clients have left")
+            log.info("%s; the next one starts it again", error)
+            self._remove(download, error)
 
     def _check(self, download: Download, watched: _Watched) -> None:
         """Raises `NoProgress` at the deadline, and the errors of a file without progress."""

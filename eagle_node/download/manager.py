@@ -131,7 +131,8 @@ class DownloadManager:
     async def _open_new(self, request: BlobRequest) -> OpenBlob:
         download = self.prefetch(request)
         download.add_client(request)
-        file = await download.wait_opened()
+        with download.awaited():
+            file = await download.wait_opened()
         if (handle := self.cache.hold(file)) is None:
             await download.wait_finished()
             handle = await self.open_file(request, file.size)
@@ -168,7 +169,8 @@ class DownloadManager:
                 download.add_client(first)
             download.add_client(request)
             try:
-                file = await download.wait_opened()
+                with download.awaited():
+                    file = await download.wait_opened()
             except Denied as error:
                 if is_own:
                     raise
@@ -201,7 +203,8 @@ class DownloadManager:
             and self._authorizations.get(request.blob, request.credentials) is None
         ):
             download.add_client(request)
-            await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_S)
+            with download.awaited():
+                await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_S)
         elif request.blob.digest in self.downloads:
             await asyncio.sleep(0)  # one that has just begun records the permission in a callback
         return await self._authorizations.check(request.blob, request.credentials)

@@ -386,6 +386,28 @@ async def test_an_origin_that_hangs_for_ever_fails_its_clients(
     assert not node.downloads.running()
 
 
+@pytest.mark.parametrize("has_answered", [False, True])
+async def test_a_stalled_download_ends_only_after_its_last_client_has_left(
+    nodes: Nodes, has_answered: bool
+) -> None:
+    """The next client asks the origin again. The bytes that have arrived stay."""
+    node = await nodes.start(source_timeout_s=0.1)
+    source = node.origins.add(DATA, hold_at=2 * MIB)
+    if not has_answered:
+        source.may_answer.clear()
+    first, last = (nodes.start_reading(node, BLOB) for _ in range(2))
+    await source.until(opened=1)
+    first.cancel()
+    await asyncio.wait([last], timeout=1.5)
+    (download,) = node.downloads.running()
+    last.cancel()
+    await until(download.finished.done)
+    again = node.origins.add(DATA)
+    assert await node.read(BLOB) == DATA
+    assert again.sent == SIZE - download.received
+    assert not total(node.metrics.blob_failures)
+
+
 async def test_a_source_that_outlives_its_download_opens_no_file(nodes: Nodes) -> None:
     has_ended = asyncio.Event()
 

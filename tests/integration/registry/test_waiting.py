@@ -51,12 +51,15 @@ async def test_a_silent_registry_is_down_until_it_answers_a_ping(servers: Server
     assert await check(client) == len(CONTENT)
 
 
-async def test_a_late_request_is_sent_again_and_blocks_no_other(servers: Servers) -> None:
-    """The first one is never answered, but pings are."""
+@pytest.mark.parametrize("lost", [1, 3])
+async def test_a_late_request_is_sent_again_and_blocks_no_other(
+    servers: Servers, lost: int
+) -> None:
+    """The first ones are never answered, but pings are."""
 
     async def handle(request: web.Request) -> web.StreamResponse:
-        is_first = len(origin.gets(BLOB.digest)) == 1 and request.path == BLOB.path
-        return await (silent if is_first else well_behaved)(request)
+        is_lost = len(origin.gets(BLOB.digest)) <= lost and request.path == BLOB.path
+        return await (silent if is_lost else well_behaved)(request)
 
     origin, client = await servers.connect(handle, timeout_s=1.5, ping_after_s=0.25)
     async with background(read(client), name="read") as reading:
