@@ -119,6 +119,8 @@ class Replicas:
         self._manager = manager
         self._cache = manager.cache
         self._tasks = TaskSet()
+        self._is_stopping = False
+        """Whether `run` has ended. Other nodes may still call, but nobody would end a new copy."""
         self._woken = asyncio.Event()
         self._may_adopt = asyncio.Event()
         self._one_copy = asyncio.Lock()
@@ -216,19 +218,25 @@ class Replicas:
         It waits for ``has_joined()``: until then, all other holders would seem to be gone.
         """
         async with self._tasks:
-            while not has_joined():  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_S)
-            self._tasks.spawn(self._adopt_cached(), name="cached imports", essential=True)
-            members: set[Node] = set()
-            while True:
-                self._woken.clear()
-                if (live := set(self._members.live())) != members:
-                    members = live
-                    self._due.clear()
-                await self._look_after_due()
-                await asyncio.sleep(_POLL_S)  # members change in bursts
-                times = [self._due.get(each, 0.0) - monotonic() for each in self._catalog.held]
-                await wait_for_event(self._woken, min(times, default=None))
+            try:
+                while not has_joined():  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_S)
+                self._tasks.spawn(self._adopt_cached(), name="cached imports", essential=True)
+                await self._look_after_held()
+            finally:
+                self._is_stopping = True
+
+    async def _look_after_held(self) -> None:
+        members: set[Node] = set()
+        while True:
+            self._woken.clear()
+            if (live := set(self._members.live())) != members:
+                members = live
+                self._due.clear()
+            await self._look_after_due()
+            await asyncio.sleep(_POLL_S)  # members change in bursts
+            times = [self._due.get(each, 0.0) - monotonic() for each in self._catalog.held]
+            await wait_for_event(self._woken, min(times, default=None))
 
     async def _look_after_due(self) -> None:
         for content in self._catalog.held:
@@ -377,6 +385,8 @@ class Replicas:
         if (failure := self._failures.get(content)) and monotonic() < failure.retry_at:
             failure.retry_at = min(failure.retry_at, monotonic() + _RETRY_S)
             return ReplicaState("failed", failure.error)
+        if self._is_stopping:
+            return ReplicaState("failed", "it is stopping")
         if source is not None:
             self.finder.sources[content] = source
         if content not in self._copies:

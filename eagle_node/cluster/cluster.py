@@ -343,7 +343,7 @@ class Cluster:
         if self._vip is not None:
             found += self._vip.problems()
             if not self._may_hold_vip():
-                text = "this node leaves it to its former cluster, whose members reject this node"
+                text = "this node leaves the virtual IP to its former cluster, which rejects it"
                 found.append(warning("virtual IP", text, REJOIN_OR_REMOVE))
         if self._membership.is_alone:
             addresses = {target: discovery.addresses(target) for target in discovery.targets}

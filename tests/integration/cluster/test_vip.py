@@ -82,7 +82,7 @@ async def test_a_node_that_has_missed_a_rotation_leaves_the_address_to_its_forme
         await stale.until_status(_has_lease)
         await asyncio.sleep(2)  # the probes before it would take the address need 0.3 s
         assert "took virtual IP" not in stale.log()
-        assert "leaves it to its former cluster" in str(problems(await stale.status()))
+        assert "leaves the virtual IP to its former cluster" in str(problems(await stale.status()))
         await others[1].kill()
         await until(lambda: has(here.net["c"], VIP), timeout=60)
 
