@@ -912,6 +912,21 @@ async def test_a_host_that_becomes_a_member_during_a_rotation_follows_it(hosts: 
     assert (await late.status())["node"]["key_id"] == result["key"]
 
 
+async def test_a_host_that_misses_only_the_last_step_of_a_rotation_need_not_join_again(
+    hosts: Hosts,
+) -> None:
+    first, late = await hosts.cluster("a", "b")
+    old = (await late.status())["node"]["key_id"]
+    async with background(hosts.run("a", "keys", "rotate", "--force"), name="rotation") as rotation:
+        await late.until_status(lambda status: status["node"]["key_id"] != old)
+        await late.kill()
+        printed = await rotation
+    assert "is in use on b too" in printed
+    assert "join --force" not in printed
+    await late.start()
+    await until_converged(first, late)
+
+
 async def test_a_host_that_has_missed_a_rotation_names_the_way_back(hosts: Hosts) -> None:
     await hosts.cluster("a")
     await hosts.run("b", "join", *await hosts.invitation("a"))
