@@ -289,7 +289,6 @@ class Parts:
                 await self._open_peers(),
                 self.metrics,
                 revoke=self.authorizations.revoke,
-                source_timeout_s=config.source_timeout,
                 deadline_s=max(attempts_s, _TIMEOUTS * config.source_timeout),
             )
         )

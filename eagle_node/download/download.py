@@ -92,7 +92,6 @@ class Download:
         self._is_whole = request.is_whole
         self._is_for_this_host = False
         self._signs = 0
-        self._waiters = 0
         self._stack = ExitStack()
         self.opened.add_done_callback(retrieve_error)
         self.finished.add_done_callback(retrieve_error)
@@ -129,23 +128,13 @@ class Download:
         finally:
             self.callers.remove(caller)
 
-    @contextmanager
-    def awaited(self) -> Iterator[None]:
-        """A client waits for it during the block, without a cursor in its file."""
-        self._waiters += 1
-        try:
-            yield
-        finally:
-            self._waiters -= 1
-
     async def wait_opened(self) -> BlobFile:
         """The file, or the download's error. A cancellation does not affect other callers."""
         return await shield(self.opened)
 
     async def wait_finished(self) -> None:
         """Raises the download's error. A cancellation does not affect other callers."""
-        with self.awaited():
-            await shield(self.finished)
+        await shield(self.finished)
 
     # For sources
 
@@ -180,12 +169,6 @@ class Download:
     def is_waited_for(self) -> bool:
         """Whether its sources are behind."""
         return self.file is None or self.file.window.is_waited_for
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether it was requested, and all clients and other nodes have left."""
-        has_cursors = self.file is not None and self.file.window.has_cursors
-        return self.requested.done() and not (self._waiters or has_cursors)
 
     def note_progress(self, *_: object) -> None:
         """No byte has come, but the wait has a good reason and an end."""

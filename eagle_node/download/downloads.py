@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Self
 
@@ -43,7 +44,8 @@ DEADLINE_S = 60.0
 of ``--source-timeout``, so each source has had its turn."""
 LINGER_S = 20.0
 """How long a download that has all that is wanted waits for another range. A lazy snapshotter reads
-in bursts, with pauses of seconds, and a new download would ask for permission and roots again."""
+in bursts, with pauses of seconds, and a new download would ask for permission and roots again.
+A download without bytes waits as long for a client to retry."""
 _LINGER_AFTER_REPAIR_S = 1.0
 """Its reader finds the next damaged piece within this time, if there is one."""
 _CHECK_S = HEARTBEAT_S / 2
@@ -61,8 +63,7 @@ class _Watched:
         self.progress = download.progress
         self.received = download.received
         self.since_progress = clock.Stopwatch()
-        self.since_use = clock.Stopwatch()
-        """Since it last got a byte, or had a client."""
+        self.since_byte_or_client = clock.Stopwatch()
 
 
 class Downloads:
@@ -76,7 +77,6 @@ class Downloads:
         metrics: Metrics,
         *,
         revoke: Revoke,
-        source_timeout_s: float,
         deadline_s: float = DEADLINE_S,
         linger_s: float = LINGER_S,
     ) -> None:
@@ -85,11 +85,11 @@ class Downloads:
         self._peers = peers
         self._metrics = metrics
         self._revoke = revoke
-        self._source_timeout_s = source_timeout_s
         self._deadline_s = deadline_s
         self.linger_s = linger_s
         self._running: dict[Digest, list[Download]] = {}
         """A blob has several only if it is wanted from several origins."""
+        self._opening_clients = Counter[Digest]()
         self._tasks = TaskSet()
         self._watched: dict[Download, _Watched] = {}
         """Those whose tasks run. A task may outlast its download."""
@@ -123,6 +123,17 @@ class Downloads:
         """The download that fills ``file``."""
         found = self._running.get(file.digest, ())
         return next((each for each in found if each.file is file), None)
+
+    @contextmanager
+    def client_opening(self, digest: Digest) -> Iterator[None]:
+        """A client waits for the blob during the block, though it has no cursor in a file yet."""
+        self._opening_clients[digest] += 1
+        try:
+            yield
+        finally:
+            self._opening_clients[digest] -= 1
+            if not self._opening_clients[digest]:
+                del self._opening_clients[digest]
 
     def start(
         self, request: BlobRequest, *, file: BlobFile | None = None, size: int | None = None
@@ -201,7 +212,6 @@ class Downloads:
         self._timer = None
         self._schedule_check()
         for download, watched in list(self._watched.items()):
-            self._end_if_abandoned(download, watched)
             try:
                 self._check(download, watched)
             except EagleError as error:
@@ -209,22 +219,23 @@ class Downloads:
             if download.finished.done():
                 watched.task.cancel()  # at each check, because a source may swallow a cancellation
 
-    def _end_if_abandoned(self, download: Download, watched: _Watched) -> None:
-        """A stalled download would keep a thread, and the next client would have to wait for it."""
-        is_stalled = download.is_waited_for and download.received == watched.received
-        if download.finished.done() or not (is_stalled and download.is_abandoned):
-            watched.since_use.restart()
-        elif watched.since_use.elapsed_s >= self._source_timeout_s:
-            error = Unavailable(f"{download.digest} has stalled, and its clients have left")
-            log.info("%s; the next one starts it again", error)
-            self._remove(download, error)
-
     def _check(self, download: Download, watched: _Watched) -> None:
-        """Raises `NoProgress` at the deadline, and the errors of a file without progress."""
+        """Raises `NoProgress` at the deadline, and the errors of a file without progress.
+
+        It ends an abandoned download that gets no bytes. That would keep a thread or a request, and
+        the next client would wait for it.
+        """
         if download.finished.done():
             return
         if download.received == watched.received:
             download.changed.notify()  # its sources have timeouts
+        if download.received != watched.received or not self._is_abandoned(download):
+            watched.since_byte_or_client.restart()
+        elif watched.since_byte_or_client.elapsed_s >= self.linger_s:
+            error = Unavailable(f"{download.digest} gets no bytes, and its clients have left")
+            log.info("%s; the next request starts a new download", error)
+            self._remove(download, error)
+            return
         watched.received = download.received
         has_moved = download.progress != watched.progress
         if has_moved or not download.is_waited_for or self._origin.is_slow(download):
@@ -236,6 +247,14 @@ class Downloads:
             raise NoProgress(f"{download.digest} has made no progress for {quiet_s:.0f} s")
         if download.file is not None and quiet_s > _CHECK_S:
             download.file.check_disk()
+
+    def _is_abandoned(self, download: Download) -> bool:
+        """Whether it still fetches a blob that was requested, for no client and no other node."""
+        if download.digest in self._opening_clients:
+            return False
+        if download.file is not None and download.file.window.has_cursors:
+            return False
+        return download.requested.done() and download.is_waited_for
 
     # The end
 

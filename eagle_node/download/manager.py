@@ -95,6 +95,10 @@ class DownloadManager:
 
         Raises `Denied`, `Unavailable` or `DiskFailure`.
         """
+        with self.downloads.client_opening(request.blob.digest):
+            return await self._open(request)
+
+    async def _open(self, request: BlobRequest) -> OpenBlob:
         digest = request.blob.digest
         await self.cache.wait_for_external(digest)
         if request.blob.url_path:  # the clients of hubs and web servers check no digest
@@ -131,8 +135,7 @@ class DownloadManager:
     async def _open_new(self, request: BlobRequest) -> OpenBlob:
         download = self.prefetch(request)
         download.add_client(request)
-        with download.awaited():
-            file = await download.wait_opened()
+        file = await download.wait_opened()
         if (handle := self.cache.hold(file)) is None:
             await download.wait_finished()
             handle = await self.open_file(request, file.size)
@@ -169,8 +172,7 @@ class DownloadManager:
                 download.add_client(first)
             download.add_client(request)
             try:
-                with download.awaited():
-                    file = await download.wait_opened()
+                file = await download.wait_opened()
             except Denied as error:
                 if is_own:
                     raise
@@ -203,8 +205,7 @@ class DownloadManager:
             and self._authorizations.get(request.blob, request.credentials) is None
         ):
             download.add_client(request)
-            with download.awaited():
-                await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_S)
+            await asyncio.wait([download.opened], timeout=_OWN_DOWNLOAD_S)
         elif request.blob.digest in self.downloads:
             await asyncio.sleep(0)  # one that has just begun records the permission in a callback
         return await self._authorizations.check(request.blob, request.credentials)
@@ -212,7 +213,8 @@ class DownloadManager:
     async def size(self, blob: BlobRef, credentials: Credentials) -> int | None:
         """The blob's size for an authorized client; None if it is unknown. It fetches nothing."""
         request = await self.request(blob, credentials)
-        permission = await self.authorize(request)
+        with self.downloads.client_opening(blob.digest):
+            permission = await self.authorize(request)
         if permission.size is None and self.has_copy_for(request):
             return self.cache.size(blob.digest)
         return permission.size
@@ -332,7 +334,8 @@ class OpenBlob:
         elif blames_copy:
             log.warning("%s: %s; fetching all of it again", file.digest, error)
         self._cache.discard(file, error)
-        self._handle = await self._manager.open_file(self.request, file.size)
+        with self._manager.downloads.client_opening(file.digest):
+            self._handle = await self._manager.open_file(self.request, file.size)
         if self.file.size != file.size:
             raise Unavailable(f"the size of {file.digest} has changed")
 

@@ -139,13 +139,10 @@ class Endpoints:
         self.url_checksum = lru_cache(1024)(self._url_checksum)
         self._proxy = cache(self._parse_proxy)
         self._next = self
-        self.next_registries = config.registry
-        """The registries of `note_next`; the present ones before it is called."""
 
     def note_next(self, config: Config) -> None:
         """The node is to start again with ``config``."""
         self._next = Endpoints(config)
-        self.next_registries = config.registry
 
     def _url_checksum(self, registry: str) -> int:
         """It tells another node whether both have the same URL for ``registry``."""

@@ -45,9 +45,6 @@ _DOWN_TIMEOUTS = 2
 _MAX_TIMEOUTS = 40
 """A registry that answers pings gets this many ``--registry-timeout``. A cache in front of it may
 fetch a large blob before it answers."""
-_MAX_ATTEMPTS = 3
-"""Open attempts of one request. A further one replaces the latest, so the earlier ones can succeed
-at a registry that is slow."""
 MIN_WAIT_S = 0.5
 """Even a silent registry gets this time. It may be back, or answer a seeder."""
 _TICK_S = 0.25
@@ -85,13 +82,14 @@ class Waiter:
     ) -> Reply:
         """The reply that ``send`` gets for ``request``. Raises its error, or `NoResponse`.
 
-        A single request may get stuck in a registry that works. So it is sent again whenever
-        containerd would repeat it, and the first reply counts. Later clients may depend on it.
+        A single request may get stuck in a registry that works. So it is sent a second time when
+        containerd would repeat it, and the first reply counts. Later clients may depend on it, so
+        more repeats follow, one at a time. Only their success counts: the token may have expired.
         """
         await self._require_up(request)
         wait = _Wait(self._health, request.endpoint.name)
         attempts = [asyncio.create_task(send(), name="registry request")]
-        again_at_s = self._down_s
+        repeat_at_s = self._down_s
         try:
             while not await self._tick(wait, request, attempts):
                 if wait.quiet_s >= self._down_s:
@@ -99,17 +97,28 @@ class Waiter:
                     raise _no_data(request, wait.quiet_s)
                 if wait.total_s >= _MAX_TIMEOUTS * self._transport.timeout_s:
                     raise _no_data(request, wait.total_s)
-                if wait.total_s >= again_at_s:
-                    again_at_s += self._down_s
-                    if len(attempts) == _MAX_ATTEMPTS:
-                        _abandon(attempts.pop())
-                    attempts.append(asyncio.create_task(send(), name="registry request"))
+                if wait.total_s >= repeat_at_s and len(attempts) < 3:
+                    attempt = send() if len(attempts) == 1 else self._repeat_until_success(send)
+                    attempts.append(asyncio.create_task(attempt, name="registry request"))
+                    repeat_at_s += self._down_s
             first = next(each for each in attempts if each.done())
             attempts.remove(first)
             return first.result()
         finally:
             for each in attempts:
-                _abandon(each)
+                each.cancel()
+                each.add_done_callback(_close_reply)
+
+    async def _repeat_until_success(self, send: Callable[[], Coroutine[Any, Any, Reply]]) -> Reply:
+        """Each attempt gets the time that containerd would give it."""
+        while True:
+            with suppress(TimeoutError):
+                async with clock.timeout(self._down_s):
+                    with suppress(EagleError):
+                        if (reply := await send()).status < 400:
+                            return reply
+                        reply.close()
+                    await asyncio.Event().wait()  # the next attempt begins at the timeout
 
     async def first_success(self, servers: Sequence[tuple[str, Ask]], registry: Ask) -> Reply:
         """The first successful reply of the named ``servers``, else the outcome of ``registry``.
@@ -302,11 +311,6 @@ def _status_of(request: asyncio.Task[Reply | None]) -> int | None:
         return error.status if isinstance(error, Denied) else None
     reply = request.result()
     return None if reply is None else reply.status
-
-
-def _abandon(attempt: asyncio.Task[Reply]) -> None:
-    attempt.cancel()
-    attempt.add_done_callback(_close_reply)
 
 
 def _close_reply(attempt: asyncio.Task[Reply]) -> None:

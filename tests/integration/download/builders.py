@@ -327,7 +327,6 @@ class Options(Struct, frozen=True, kw_only=True):
     has_elections: bool = False
     timeout_s: float = 30.0
     election_s: float = 30.0
-    source_timeout_s: float = 3.0
     deadline_s: float = 60.0
     linger_s: float = 60.0
     window: int = 4
@@ -392,7 +391,6 @@ class LocalNode:
                 await self._peers(tracker),
                 self.metrics,
                 revoke=self.authorizations.revoke,
-                source_timeout_s=options.source_timeout_s,
                 deadline_s=options.deadline_s,
                 linger_s=options.linger_s,
             )

@@ -391,7 +391,7 @@ async def test_a_stalled_download_ends_only_after_its_last_client_has_left(
     nodes: Nodes, has_answered: bool
 ) -> None:
     """The next client asks the origin again. The bytes that have arrived stay."""
-    node = await nodes.start(source_timeout_s=0.1)
+    node = await nodes.start(linger_s=0.1)
     source = node.origins.add(DATA, hold_at=2 * MIB)
     if not has_answered:
         source.may_answer.clear()
@@ -406,6 +406,22 @@ async def test_a_stalled_download_ends_only_after_its_last_client_has_left(
     assert await node.read(BLOB) == DATA
     assert again.sent == SIZE - download.received
     assert not total(node.metrics.blob_failures)
+
+
+async def test_a_stalled_download_is_kept_for_a_client_that_waits_for_its_permission(
+    nodes: Nodes,
+) -> None:
+    node = await nodes.start(linger_s=0.1)
+    source = node.origins.add(DATA)
+    source.may_answer.clear()
+    first = nodes.start_reading(node, BLOB)
+    await source.until(opened=1)
+    last = nodes.start_reading(node, BLOB)
+    first.cancel()
+    await asyncio.wait([last], timeout=1.5)
+    source.may_answer.set()
+    assert await last == DATA
+    assert len(source.opened) == 1
 
 
 async def test_a_source_that_outlives_its_download_opens_no_file(nodes: Nodes) -> None:

@@ -69,6 +69,23 @@ async def test_a_late_request_is_sent_again_and_blocks_no_other(
     assert not client.is_slow(NAME)
 
 
+async def test_a_late_repeat_whose_token_has_expired_fails_no_slow_request(
+    servers: Servers,
+) -> None:
+    is_ready = asyncio.Event()
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        if request.path == BLOB.path and len(origin.gets(BLOB.digest)) > 2:
+            return web.Response(status=401)
+        return await held(is_ready)(request)
+
+    origin, client = await servers.connect(handle, timeout_s=1.0, ping_after_s=0.25)
+    async with background(read(client), name="read") as reading:
+        await until(lambda: len(origin.gets(BLOB.digest)) > 3)
+        is_ready.set()
+        assert await reading == CONTENT
+
+
 async def test_a_pause_of_this_process_is_not_the_registrys_silence(servers: Servers) -> None:
     is_ready = asyncio.Event()
     origin, client = await servers.connect(held(is_ready), timeout_s=0.75)
