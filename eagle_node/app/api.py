@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import socket
 import ssl
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -40,6 +40,7 @@ from eagle_node.common.net import Address, bound_address, is_loopback, new_sessi
 from eagle_node.common.tasks import TaskSet
 from eagle_node.common.text import printable
 from eagle_node.common.tls_server import TlsServer
+from eagle_node.config.config import Config
 from eagle_node.preheat.jobs import PreheatService
 from eagle_node.preheat.targets import parse_selection
 from eagle_node.security.connections import MemberConnector, add_transport
@@ -115,7 +116,9 @@ def _port_policy(parts: Parts) -> AccessPolicy:
     )
 
 
-async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatService) -> None:
+async def start_webhooks(
+    parts: Parts, listen: Address, preheater: PreheatService, next_config: Callable[[], Config]
+) -> None:
     """Serve registry webhooks. Raises `UsageError` if a non-loopback listener has no token."""
     from eagle_node.preheat.webhooks import Webhooks
 
@@ -129,6 +132,7 @@ async def start_webhooks(parts: Parts, listen: Address, preheater: PreheatServic
     webhooks = Webhooks(
         preheater,
         config.registry,
+        next_registries=lambda: next_config().registry,
         token=read_token(token_file) if token_file else None,
         nodes=parse_selection(config.webhook_nodes).text,
         names=() if token_file is None else None,

@@ -262,7 +262,7 @@ async def build(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     parts.work["announcer"] = partial(parts.announcer.run, control.summary)
     await start_api(parts, control, imports, shared)
     if config.webhook_listen is not None:
-        await start_webhooks(parts, config.webhook_listen, preheater)
+        await start_webhooks(parts, config.webhook_listen, preheater, reloader.next_config)
     follow_addresses(parts)
 
 

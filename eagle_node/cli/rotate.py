@@ -180,7 +180,7 @@ class _Rotation:
         self._nodes: list[KeyHolder] = []
         """Those that have taken all steps so far."""
         self._stragglers: list[Straggler] = []
-        self._has_new_key: set[str] = set()
+        self._on_new_key: set[str] = set()
         """The ids of the nodes that have begun to use it."""
         self._kept = _Kept()
         self._is_locked = False
@@ -211,7 +211,7 @@ class _Rotation:
             self._identity.use(KeyRing(primary=new, others=(self._old.primary, *self._old.others)))
             self._is_in_use = True
             if await self._take(session, Step.USE):
-                self._has_new_key = {each.id for each in self._nodes}
+                self._on_new_key = {each.id for each in self._nodes}
                 await asyncio.sleep(_SETTLE_S)
                 self.is_finished = await self._take(session, Step.FINISH)
         if self.is_finished:
@@ -334,9 +334,9 @@ class _Rotation:
             print(
                 f"key {key_id} is in use on {count}; {self._old.key_id()} is not accepted any more"
             )
-            if any(each.id not in self._has_new_key for each in stragglers):
+            if any(each.id not in self._on_new_key for each in stragglers):
                 print("A node that was left behind needs: eagle-node join --force ADDRESS TOKEN")
-            if names := [each.name for each in stragglers if each.id in self._has_new_key]:
+            if names := [each.name for each in stragglers if each.id in self._on_new_key]:
                 print(
                     f"The new key is in use on {format_names(names)} too, but the old one is still "
                     "accepted there. Run this again when all nodes answer."

@@ -33,7 +33,7 @@ from eagle_node.hub.names import full_name, is_model, model_digest, parse_model
 from eagle_node.hub.quota import retry_at_quota_reset
 from eagle_node.preheat.targets import ENDED, JobProgress, parse_selection
 from eagle_node.preheat.worker import PreheatWorker
-from eagle_node.registry.authorization import Imports
+from eagle_node.registry.authorization import Imports, ManifestQuery
 from eagle_node.registry.client import RegistryClient
 from eagle_node.registry.credentials import (
     ANONYMOUS,
@@ -49,12 +49,14 @@ from eagle_node.registry.files import FileRef, Sha256GitBlob
 from eagle_node.registry.health import pull_remedy
 from eagle_node.registry.images import (
     NotRunnable,
+    ResolvedImage,
     parse_image,
     parse_platform,
     require_runnable,
     resolve_image,
 )
-from eagle_node.registry.names import BadName, BlobRef, Repository
+from eagle_node.registry.names import BadName, BlobRef, ImageReference, Repository
+from eagle_node.registry.responses import MANIFESTS
 from eagle_node.security.trust import GET_A_KEY, Trust
 from eagle_node.tracker.client import TrackerClient
 from eagle_node.tracker.messages import NodeInfo, PreheatTask, TaskBlob, TaskReport
@@ -204,13 +206,13 @@ class PreheatService(Struct, frozen=True, kw_only=True):
         credentials: Credentials = NODE_CREDENTIALS,
         just_pushed: bool = False,
         is_notification: bool = False,
-        pushed: Digest | None = None,
+        pushed_digest: Digest | None = None,
     ) -> PreheatJob:
         """Start a job, or return an equal one that has yet to resolve its name: tags move.
 
         Registries send a notification for each manifest of a push, so also for the images of other
         platforms and for build caches. The job of such a notification is cancelled.
-        A job fetches the manifest that was ``pushed``, also if its tag leads to another one.
+        The job fetches ``pushed_digest``, also if its tag no longer leads there.
         Raises `UsageError` or `ApiError`.
         """
         try:
@@ -235,7 +237,7 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             state="pending",
             created_at=now,
             updated_at=now,
-            digest=pushed or "",
+            digest=pushed_digest or "",
             blobs=0,
             size_bytes=0,
             targets=(),
@@ -364,25 +366,25 @@ class PreheatService(Struct, frozen=True, kw_only=True):
 
     async def _resolve_image(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         image = parse_image(job.image, default_registry=self.config.default_registry)
-        resolve = partial(
-            resolve_image,
+        pushed = None
+        if job.from_notification and job.digest:
+            pushed = ImageReference(image.repository, parse_digest(job.digest))
+        resolved = await resolve_image(
             self.registry_client,
+            pushed or image,
             platform=job.platform,
             credentials=options.credentials,
             just_pushed=options.just_pushed,
             strict=job.platform_requested,
             imports=self.imports,
         )
-        resolved = await resolve(image)
-        if job.from_notification and job.digest not in ("", resolved.digest):
-            # The tag has moved again, or a replica of the registry lags.
-            image = replace(image, reference=parse_digest(job.digest))
-            resolved = await resolve(image)
         if not resolved.blobs:
             raise NotRunnable(f"{job.image} has no blobs, so there is nothing to preheat")
         if job.from_notification:
             read = partial(self.worker.read_config, image.repository, options.credentials)
             await require_runnable(resolved.top, job.platform, read, image=job.image)
+        if pushed and pushed != image and not await self._leads_to(image, resolved, options):
+            image = pushed
         return PreheatTask(
             id=self._task_id(job, resolved.digest),
             registry=image.repository.registry,
@@ -396,6 +398,18 @@ class PreheatService(Struct, frozen=True, kw_only=True):
             manifest=resolved.digest,
             platform=job.platform,
         )
+
+    async def _leads_to(
+        self, tag: ImageReference, pushed: ResolvedImage, options: _JobOptions
+    ) -> bool:
+        """False if the tag has moved again or was deleted, or a replica of the registry lags."""
+        query = ManifestQuery(tag.repository, tag.reference, "GET", MANIFESTS, options.credentials)
+        try:
+            found = await self.imports.answer(query, partial(self.registry_client.manifest, query))
+        except EagleError as error:
+            log.info("%s is preheated by its digest only: %s", tag, error)
+            return False
+        return found.body == pushed.top
 
     async def _resolve_model(self, job: PreheatJob, options: _JobOptions) -> PreheatTask:
         credentials = forwarded_credentials(authorization_of(options.credentials))

@@ -220,6 +220,7 @@ class Webhooks:
     If ``token`` is set, a request must have it as a bearer token, as a Basic password, as the bare
     ``Authorization``, in the path (``/t/TOKEN/…``, for senders without credentials), or as the key
     of an HMAC of the body (``X-Hub-Signature-256``). ``names`` are as for `csrf_error`.
+    ``next_registries`` returns those that apply once the node has started again.
     """
 
     def __init__(
@@ -227,12 +228,13 @@ class Webhooks:
         jobs: PreheatService,
         registries: Sequence[RegistryConfig],
         *,
+        next_registries: Callable[[], Sequence[RegistryConfig]],
         token: str | None,
         nodes: str,
         names: tuple[str, ...] | None = None,
     ) -> None:
         self._jobs = jobs
-        self._endpoints = jobs.registry_client.endpoints
+        self._next_registries = next_registries
         self._names = _names_by_host(registries)
         self._token = token
         self._own_names = names
@@ -305,8 +307,8 @@ class Webhooks:
         try:
             pushes = parse(await request.read())
         except web.HTTPRequestEntityTooLarge:
-            limit = format_size(_MAX_BODY)
-            log.warning("webhook from %s: it is ignored: it has over %s", request.remote, limit)
+            text = "webhook from %s: it has over %s, and is ignored; preheat a missed image by hand"
+            log.warning(text, request.remote, format_size(_MAX_BODY))
             pushes = []
         if pushes:
             self._senders.take()
@@ -316,7 +318,7 @@ class Webhooks:
                     PreheatRequest(image=self._image_of(each), nodes=self._nodes),
                     just_pushed=True,
                     is_notification=True,
-                    pushed=parse_digest(each.digest) if each.digest else None,
+                    pushed_digest=parse_digest(each.digest) if each.digest else None,
                 )
                 jobs.append(job.id)
             except (UsageError, BadDigest) as error:
@@ -328,7 +330,7 @@ class Webhooks:
         registry = next((self._names[host] for host in event.hosts if host in self._names), None)
         if registry is None:
             named = ", ".join(host[:100] for host in event.hosts) or "(no host)"
-            if not _names_by_host(self._endpoints.next_registries).keys().isdisjoint(event.hosts):
+            if not _names_by_host(self._next_registries()).keys().isdisjoint(event.hosts):
                 raise Unavailable(f"this node has not yet applied the registry at {named}")
             raise UsageError(
                 f"{named} is not a configured registry of this node; add it with --registry "
@@ -360,7 +362,7 @@ async def _has_token(request: web.Request, token: str) -> bool:
     else:
         presented.append(_as_sent(value.strip() if scheme.lower() == "bearer" else authorization))
     matches = [hmac.compare_digest(each, expected) for each in presented]
-    if signature := request.headers.get("X-Hub-Signature-256"):
+    if not any(matches) and (signature := request.headers.get("X-Hub-Signature-256")):
         computed = hmac.new(expected, await request.read(), "sha256").hexdigest()
         matches.append(hmac.compare_digest(_as_sent(signature), f"sha256={computed}".encode()))
     return any(matches)

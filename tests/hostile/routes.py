@@ -59,7 +59,9 @@ def routes() -> Iterator[HttpRoute]:
     apps: dict[str, web.Application] = {
         "peer": probes,
         "tracker": tracker,
-        "webhook": Webhooks(cast(PreheatService, None), [], token=None, nodes="seeders").app(),
+        "webhook": Webhooks(
+            cast(PreheatService, None), [], next_registries=tuple, token=None, nodes="seeders"
+        ).app(),
     }
     for listener, app in apps.items():
         for each in app.router.routes():

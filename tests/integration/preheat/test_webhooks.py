@@ -217,6 +217,10 @@ async def test_a_push_is_refused_while_its_registry_waits_to_be_applied(
         ):
             notify = partial(notify_of, base, documents.image("app"), new_url)
             assert (await notify()).json() == {"jobs": []}
+            write(config, f'blob-store = "none://x"\n{table(new_url)}')
+            node.process.signal(signal.SIGHUP)
+            await node.until_logged("continues as before")
+            assert (await notify()).status == 202, "a refused configuration is not waited for"
             job = await api.preheat("r.example/app")
             write(config, table(new_url))
             node.process.signal(signal.SIGHUP)
@@ -226,14 +230,14 @@ async def test_a_push_is_refused_while_its_registry_waits_to_be_applied(
 
 
 async def test_a_pushed_tag_is_served_in_an_outage(tmp_path: Path, base: str) -> None:
-    """A late event for the tag's former image fetches that, and does not move the tag back."""
+    """A late event, for a tag that has moved or is gone, fetches its image and moves no tag."""
     former, latest = documents.image("former"), documents.image("latest")
     async with site(tmp_path, "--tag-ttl=0") as here:
         node = await here.node("a", *flags(tmp_path, base))
         for each in (former, latest):
             await each.push(here.registry, REPOSITORY, "1.2")
-        for each in (latest, former):
-            (job,) = (await notify_of(base, each, here.registry.url, tag="1.2")).json()["jobs"]
+        for each, tag in ((latest, "1.2"), (former, "1.2"), (former, "deleted")):
+            (job,) = (await notify_of(base, each, here.registry.url, tag)).json()["jobs"]
             read = partial(node.api, f"/v1/preheat/{job}")
             await until_value(read, lambda now: now["state"] == "succeeded")
         assert len(await here.registry.blob_bytes()) == len(former.blobs + latest.blobs)
