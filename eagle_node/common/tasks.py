@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -219,16 +220,60 @@ def first_error(error: BaseException) -> BaseException:
     return error
 
 
+class _Flight[T]:
+    """The executions for one key of a `SingleFlight`: the first, and at most one repeat."""
+
+    def __init__(self, first: asyncio.Task[T]) -> None:
+        self.outcome: asyncio.Future[T] = first.get_loop().create_future()
+        self.callers = 0
+        self.started_at = monotonic()
+        """Of the latest execution."""
+        self._first = first
+        self._repeat: asyncio.Task[T] | None = None
+        first.add_done_callback(self._ended)
+
+    @property
+    def is_over(self) -> bool:
+        return self._first.done() or self.outcome.done()
+
+    def repeat(self, task: asyncio.Task[T]) -> None:
+        if self._repeat is not None:
+            self._repeat.cancel()
+        self._repeat = task
+        self.started_at = monotonic()
+        task.add_done_callback(self._ended)
+
+    def cancel(self) -> None:
+        for each in (self.outcome, self._first, self._repeat):
+            if each is not None:
+                each.cancel()
+
+    def _ended(self, task: asyncio.Task[T]) -> None:
+        has_succeeded = not task.cancelled() and task.exception() is None
+        if self.outcome.done():
+            return
+        if has_succeeded:
+            self.outcome.set_result(task.result())
+        elif task is self._first and not task.cancelled() and (error := task.exception()):
+            self.outcome.set_exception(error)
+        elif task is self._first:
+            self.outcome.cancel()
+
+
 class SingleFlight[K: Hashable, T]:
     """Concurrent calls with the same key share one execution, like Go's singleflight.
 
     The work is cancelled when its last caller is. Results are not cached.
+
+    An execution may be stuck, while a new one would succeed. So a caller that comes
+    ``repeat_after_s`` later repeats the work beside it, in place of an earlier repeat. All callers
+    get the result of a repeat, but not its error.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, repeat_after_s: float = math.inf) -> None:
         self._name = name
-        self._flights: dict[K, asyncio.Future[T]] = {}
-        self._callers: dict[asyncio.Future[T], int] = {}
+        self._repeat_after_s = repeat_after_s
+        self._flights: dict[K, _Flight[T]] = {}
 
     async def run(self, key: K, work: Callable[[], Awaitable[T]]) -> T:
         """The result of ``work()``, or of the call that is already running for ``key``."""
@@ -237,15 +282,16 @@ class SingleFlight[K: Hashable, T]:
             return await work()
 
         flight = self._flights.get(key)
-        if flight is None or flight.done():
-            flight = self._flights[key] = asyncio.create_task(execute(), name=self._name)
-        self._callers[flight] = self._callers.get(flight, 0) + 1
+        if flight is None or flight.is_over:
+            flight = self._flights[key] = _Flight(asyncio.create_task(execute(), name=self._name))
+        elif monotonic() - flight.started_at >= self._repeat_after_s:
+            flight.repeat(asyncio.create_task(execute(), name=self._name))
+        flight.callers += 1
         try:
-            return await shield(flight)
+            return await shield(flight.outcome)
         finally:
-            self._callers[flight] -= 1
-            if not self._callers[flight]:
-                del self._callers[flight]
+            flight.callers -= 1
+            if not flight.callers:
                 flight.cancel()
                 if self._flights.get(key) is flight:
                     del self._flights[key]

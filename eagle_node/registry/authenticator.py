@@ -150,7 +150,9 @@ class Authenticator:
             _MAX_CACHED, clock=clock, kind=DocumentCache
         )
         """``Authorization`` until it is due for renewal, by registry, challenge and login."""
-        self._in_flight = SingleFlight[tuple[str, ...], str]("registry token")
+        self._in_flight = SingleFlight[tuple[str, ...], str](
+            "registry token", repeat_after_s=transport.timeout_s
+        )
 
     async def open(
         self, request: RegistryRequest, credentials: Credentials, protection_space: str

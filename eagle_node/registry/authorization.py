@@ -236,12 +236,15 @@ class AuthorizationCache:
         self.imports = imports
         self.max_stale_s = config.stale_if_error
         self.denial_ttl_s = config.denial_ttl
+        self.timeout_s = config.registry_timeout
         self._repository_of = repository_of
         self._config = config
         self._store = store
         self._metrics = metrics
         self._clock = clock
-        self._in_flight = SingleFlight[tuple[Subject, bool], BlobPermission]("authorization check")
+        self._in_flight = SingleFlight[tuple[Subject, bool], BlobPermission](
+            "authorization check", repeat_after_s=self.timeout_s
+        )
         self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
         self._denials = denials or RepositoryDenials(limit)
         self._tokens = BoundedDict[bytes, _Token](_MAX_TOKENS)

@@ -290,7 +290,9 @@ class ManifestCache:
             _MAX_RECENT, tag_ttl_s, clock=clock, kind=DocumentCache
         )
         """The source's last responses; a text is why a document is too large."""
-        self._in_flight = SingleFlight[tuple[bytes, bool, bool, bool], Manifest]("manifest")
+        self._in_flight = SingleFlight[tuple[bytes, bool, bool, bool], Manifest](
+            "manifest", repeat_after_s=authorizations.timeout_s
+        )
         self._written = ExpiringDict[tuple[Repository, str], None](
             _MAX_RECENT, _CHANGED_S, clock=clock
         )

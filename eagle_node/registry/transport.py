@@ -87,6 +87,8 @@ _CONNECT_S = 10.0
 """The longest connect timeout, and containerd's for TLS. A SYN is repeated after 1, 3 and 7 s."""
 _BODY_TIMEOUTS = 20
 """A body that cannot be resumed may stall for so many timeouts. containerd waits 5 minutes."""
+_MIN_PROGRESS = 16 << 10
+"""A blob has stalled if fewer bytes arrive within a timeout. That is one TLS record."""
 _MAX_HEADERS = 512
 _STANDARD_HEADER = re.compile(
     r"accept.*|authorization|cache-control|cdn-loop|content-.*|if-.*|range|user-agent",
@@ -256,6 +258,10 @@ class Reply:
         self.headers: MultiMapping[str] = response.headers
         self.challenge = ", ".join(self.headers.getall("WWW-Authenticate", [])) or None
         self._received = 0
+        self._trickled = 0
+        """Bytes since the last `_MIN_PROGRESS` ones."""
+        self._trickled_s = 0.0
+        """How long they were waited for."""
         self._claim = claim
         claim.pace = Pace(lambda: self._received)
         claim.end = self.close
@@ -280,15 +286,28 @@ class Reply:
             yield chunk
 
     def read_into(self, buffer: memoryview) -> int:
-        """As `chunks`, into ``buffer``; blocks. Returns the number of bytes, and 0 at the end."""
+        """As `chunks`, into ``buffer``; blocks. Returns the number of bytes, and 0 at the end.
+
+        It also fails if the bytes only trickle: all hosts may depend on this one connection.
+        """
         assert isinstance(self._response, ThreadResponse)
         limit = self._transport.download
         timeout_s = self._transport.timeout_s
-        if not self._has_body_begun:  # a cache may send the head, and only then fetch the blob
+        is_first = not self._has_body_begun
+        if is_first:  # a cache may send the head, and only then fetch the blob
             timeout_s *= 2
+        waited = clock.Stopwatch()
         with self._waiting(timeout_s):
+            if self._trickled_s >= timeout_s:
+                text = f"only {self._trickled} bytes in {self._trickled_s:.0f} s"
+                raise NoResponse(f"{self.name}: {text}")
             count = self._response.read_into(buffer[: limit.step(len(buffer))], timeout_s)
         self._received += count
+        self._trickled += count
+        self._trickled_s += waited.elapsed_s
+        if is_first or self._trickled >= _MIN_PROGRESS:
+            self._trickled = 0
+            self._trickled_s = 0.0
         limit.take_blocking(self._transport.count(count))
         return count
 

@@ -40,6 +40,8 @@ class Behaviour:
     """Once it is set, a body that has stalled continues."""
     rate: int = 0
     """Bytes/s of the body; 0 is no limit."""
+    chunk: int = _CHUNK
+    """Bytes that are sent at a time."""
     burst: int = 0
     """So many bytes are sent before ``rate`` begins."""
     until: asyncio.Event | None = None
@@ -220,8 +222,8 @@ class Origin:
         behaviour: Behaviour,
         exchange: Exchange,
     ) -> None:
-        for start in range(0, len(body), _CHUNK):
-            chunk = bytes(body[start : start + _CHUNK])
+        for start in range(0, len(body), behaviour.chunk):
+            chunk = bytes(body[start : start + behaviour.chunk])
             await response.write(chunk)
             exchange.sent += len(chunk)
             is_limited = behaviour.rate and exchange.sent > behaviour.burst

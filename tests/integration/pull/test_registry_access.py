@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from eagle_node.common.tasks import background
 from eagle_node.registry.credentials import basic
 from tests.support import KIB, MIB, http, write
 from tests.support.clients import Route, containerd
@@ -131,6 +132,31 @@ async def test_containerd_gets_one_copy_through_a_seeder_from_a_slow_registry(
         await client.fetch(f"{NAME}/{REPOSITORY}:latest")
         assert await here.registry.blob_requests() == {blob.digest: 1 for blob in image.blobs}
         assert "falling back" not in child.log()
+
+
+async def test_a_blob_that_trickles_continues_on_a_new_connection(tmp_path: Path) -> None:
+    """Each host would have had its own connection."""
+    async with scripted_site(tmp_path, "--registry-timeout=2") as here:
+        nodes = await here.nodes("seeder", "child")
+        digest = here.registry.add_random(MIB)
+        here.registry.script(digest, Behaviour(rate=10, chunk=1))
+        await asyncio.gather(*(pull_blob(node, digest) for node in nodes))
+        assert len(here.registry.gets(digest)) == 2
+
+
+async def test_a_manifest_whose_body_stalls_is_asked_for_again_for_a_later_client(
+    tmp_path: Path,
+) -> None:
+    """The first client gets that answer too. The stalled body would time out after 40 s."""
+    async with scripted_site(tmp_path, "--registry-timeout=2") as here:
+        seeder, child = await here.nodes("seeder", "child")
+        here.registry.add_manifest("v1", b'{"schemaVersion": 2, "layers": []}')
+        here.registry.script("v1", Behaviour(stall=0))
+        async with background(http.get(manifest_url(child, "v1")), name="first") as first:
+            await until(lambda: here.registry.gets("v1"))
+            await asyncio.wait([first], timeout=2)
+            later = await asyncio.wait_for(http.get(manifest_url(seeder, "v1")), 20)
+            assert (later.status, (await first).status) == (200, 200)
 
 
 @pytest.mark.slow

@@ -136,6 +136,22 @@ async def test_a_plain_404_is_an_outage_if_the_ping_gets_it_too(
             await attempt(client)
 
 
+async def test_a_late_request_for_a_token_is_sent_again(servers: Servers) -> None:
+    async def tokens(request: web.Request) -> web.StreamResponse:
+        if len(service.requests) == 1:
+            return await silent(request)
+        return web.json_response({"token": "secret"})
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        challenge = {"WWW-Authenticate": f'Bearer realm="{service.url}/token",service="test"'}
+        has_token = "Authorization" in request.headers
+        return await (well_behaved if has_token else respond(401, challenge))(request)
+
+    service = await servers.serve(tokens)
+    _, client = await servers.connect(handle, timeout_s=1.0, ping_after_s=0.25)
+    assert await check(client) == len(CONTENT)
+
+
 @pytest.mark.parametrize("is_silent", [True, False])
 async def test_a_registry_is_silent_while_its_token_service_is(
     servers: Servers, is_silent: bool

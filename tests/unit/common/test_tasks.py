@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any
@@ -104,9 +105,11 @@ def test_the_first_leaf_of_nested_groups_is_found() -> None:
 class Flights:
     """Calls of a `SingleFlight`; each execution waits for a future of its own."""
 
-    def __init__(self) -> None:
+    def __init__(self, repeat_after_s: float = math.inf) -> None:
         self.executions: list[asyncio.Future[object]] = []
-        self._flights: SingleFlight[str, object] = SingleFlight("test")
+        self._flights: SingleFlight[str, object] = SingleFlight(
+            "test", repeat_after_s=repeat_after_s
+        )
 
     async def call(self, key: str = "key") -> asyncio.Task[object]:
         def work() -> asyncio.Future[object]:
@@ -145,6 +148,21 @@ async def test_the_work_of_a_key_is_cancelled_with_its_last_caller() -> None:
         assert [work.cancelled() for work in flights.executions] == cancelled
     await flights.call("one")
     assert len(flights.executions) == 3
+
+
+@pytest.mark.parametrize("winner", [0, 3], ids=["first", "repeat"])
+@in_virtual_time
+async def test_late_callers_repeat_the_work_and_all_get_the_first_result(winner: int) -> None:
+    """The error of a repeat counts for nobody, and a repeat replaces the one before."""
+    flights = Flights(repeat_after_s=0)
+    callers = [await flights.call(), await flights.call()]
+    flights.executions[1].set_exception(ValueError("expired"))
+    callers += [await flights.call(), await flights.call()]
+    assert [work.done() for work in flights.executions] == [False, True, True, False]
+    flights.executions[winner].set_result(7)
+    assert await asyncio.gather(*callers) == [7] * 4
+    await asyncio.sleep(1)
+    assert all(work.done() for work in flights.executions)
 
 
 async def fail_when_cancelled() -> None:
