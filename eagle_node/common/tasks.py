@@ -223,12 +223,13 @@ def first_error(error: BaseException) -> BaseException:
 class _Flight[T]:
     """The executions for one key of a `SingleFlight`: the first, and at most one repeat."""
 
-    def __init__(self, first: asyncio.Task[T]) -> None:
+    def __init__(self, first: asyncio.Task[T], is_stale: Callable[[T], bool]) -> None:
         self.outcome: asyncio.Future[T] = first.get_loop().create_future()
         self.callers = 0
         self.started_at = monotonic()
         """Of the latest execution."""
         self._first = first
+        self._is_stale = is_stale
         self._repeat: asyncio.Task[T] | None = None
         first.add_done_callback(self._ended)
 
@@ -249,15 +250,17 @@ class _Flight[T]:
                 each.cancel()
 
     def _ended(self, task: asyncio.Task[T]) -> None:
-        has_succeeded = not task.cancelled() and task.exception() is None
+        error = None if task.cancelled() else task.exception()
         if self.outcome.done():
             return
-        if has_succeeded:
-            self.outcome.set_result(task.result())
-        elif task is self._first and not task.cancelled() and (error := task.exception()):
-            self.outcome.set_exception(error)
-        elif task is self._first:
+        if task is not self._first and (task.cancelled() or error or self._is_stale(task.result())):
+            return
+        if task.cancelled():
             self.outcome.cancel()
+        elif error is not None:
+            self.outcome.set_exception(error)
+        else:
+            self.outcome.set_result(task.result())
 
 
 class SingleFlight[K: Hashable, T]:
@@ -267,11 +270,18 @@ class SingleFlight[K: Hashable, T]:
 
     An execution may be stuck, while a new one would succeed. So a caller that comes
     ``repeat_after_s`` later repeats the work beside it, in place of an earlier repeat. All callers
-    get the result of a repeat, but not its error.
+    get the result of a repeat, but neither its error nor a result that ``is_stale``.
     """
 
-    def __init__(self, name: str, *, repeat_after_s: float = math.inf) -> None:
+    def __init__(
+        self,
+        name: str,
+        *,
+        repeat_after_s: float = math.inf,
+        is_stale: Callable[[T], bool] = lambda _: False,
+    ) -> None:
         self._name = name
+        self._is_stale = is_stale
         self._repeat_after_s = repeat_after_s
         self._flights: dict[K, _Flight[T]] = {}
 
@@ -283,7 +293,8 @@ class SingleFlight[K: Hashable, T]:
 
         flight = self._flights.get(key)
         if flight is None or flight.is_over:
-            flight = self._flights[key] = _Flight(asyncio.create_task(execute(), name=self._name))
+            first = asyncio.create_task(execute(), name=self._name)
+            flight = self._flights[key] = _Flight(first, self._is_stale)
         elif monotonic() - flight.started_at >= self._repeat_after_s:
             flight.repeat(asyncio.create_task(execute(), name=self._name))
         flight.callers += 1

@@ -243,7 +243,7 @@ class AuthorizationCache:
         self._metrics = metrics
         self._clock = clock
         self._in_flight = SingleFlight[tuple[Subject, bool], BlobPermission](
-            "authorization check", repeat_after_s=self.timeout_s
+            "authorization check", repeat_after_s=self.timeout_s, is_stale=lambda found: found.stale
         )
         self._decisions = BoundedDict[AuthorizationKey, _Decision](limit)
         self._denials = denials or RepositoryDenials(limit)

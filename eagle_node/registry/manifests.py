@@ -291,7 +291,7 @@ class ManifestCache:
         )
         """The source's last responses; a text is why a document is too large."""
         self._in_flight = SingleFlight[tuple[bytes, bool, bool, bool], Manifest](
-            "manifest", repeat_after_s=authorizations.timeout_s
+            "manifest", repeat_after_s=authorizations.timeout_s, is_stale=lambda found: found.stale
         )
         self._written = ExpiringDict[tuple[Repository, str], None](
             _MAX_RECENT, _CHANGED_S, clock=clock

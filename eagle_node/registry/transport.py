@@ -87,8 +87,9 @@ _CONNECT_S = 10.0
 """The longest connect timeout, and containerd's for TLS. A SYN is repeated after 1, 3 and 7 s."""
 _BODY_TIMEOUTS = 20
 """A body that cannot be resumed may stall for so many timeouts. containerd waits 5 minutes."""
-_MIN_PROGRESS = 16 << 10
-"""A blob has stalled if fewer bytes arrive within a timeout. That is one TLS record."""
+_MIN_PROGRESS = 1 << 10
+"""A blob has stalled if fewer bytes arrive within a timeout. That is less than a TCP segment, so
+a slow link that many connections share does not count: a new one would be no faster."""
 _MAX_HEADERS = 512
 _STANDARD_HEADER = re.compile(
     r"accept.*|authorization|cache-control|cdn-loop|content-.*|if-.*|range|user-agent",

@@ -108,7 +108,7 @@ class Flights:
     def __init__(self, repeat_after_s: float = math.inf) -> None:
         self.executions: list[asyncio.Future[object]] = []
         self._flights: SingleFlight[str, object] = SingleFlight(
-            "test", repeat_after_s=repeat_after_s
+            "test", repeat_after_s=repeat_after_s, is_stale=lambda result: result == "stale"
         )
 
     async def call(self, key: str = "key") -> asyncio.Task[object]:
@@ -150,17 +150,19 @@ async def test_the_work_of_a_key_is_cancelled_with_its_last_caller() -> None:
     assert len(flights.executions) == 3
 
 
-@pytest.mark.parametrize("winner", [0, 3], ids=["first", "repeat"])
+@pytest.mark.parametrize("winner", [0, 4], ids=["first", "repeat"])
 @in_virtual_time
 async def test_late_callers_repeat_the_work_and_all_get_the_first_result(winner: int) -> None:
-    """The error of a repeat counts for nobody, and a repeat replaces the one before."""
+    """A repeat's error or stale result counts for nobody, and a repeat replaces the one before."""
     flights = Flights(repeat_after_s=0)
     callers = [await flights.call(), await flights.call()]
     flights.executions[1].set_exception(ValueError("expired"))
+    callers.append(await flights.call())
+    flights.executions[2].set_result("stale")
     callers += [await flights.call(), await flights.call()]
-    assert [work.done() for work in flights.executions] == [False, True, True, False]
+    assert [work.done() for work in flights.executions] == [False, True, True, True, False]
     flights.executions[winner].set_result(7)
-    assert await asyncio.gather(*callers) == [7] * 4
+    assert await asyncio.gather(*callers) == [7] * 5
     await asyncio.sleep(1)
     assert all(work.done() for work in flights.executions)
 
