@@ -277,6 +277,8 @@ class Announcer:
         before = self._sent.get(now.digest)
         if before is None or before.segments is None or now.segments is None:
             return now
+        if before.size != now.size:  # a source has stated a wrong one, and the file was replaced
+            return now
         return before if replace(now, segments=before.segments) == before else now
 
     async def _announce_nothing(self) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from eagle_node.cache.external import ExternalBlob, FileIdentity
+from eagle_node.common.errors import Unavailable
 from eagle_node.common.layout import layout_of
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import background
@@ -99,6 +100,25 @@ async def test_progress_is_announced_periodically_and_completion_at_once(nodes: 
         await node.until_idle()
         await announce_now(node)
         await once(node.tracker.changed, lambda: counts(node) == [1, 2, None])
+
+
+async def test_a_blob_is_announced_anew_if_its_size_was_wrong(nodes: Nodes) -> None:
+    """The segments of the two sizes differ in number."""
+    node = await nodes.start(clock=lambda: 0.0)
+    request = await node.manager.request(BLOB, RIGHT)
+    node.origins.add(DATA).may_answer.clear()
+
+    def sizes() -> list[int]:
+        return [held.size for each in node.tracker.announcements for held in each.blobs]
+
+    wrong = node.downloads.start(request, size=8 * MIB)
+    file = await wrong.wait_opened()
+    async with background(node.announcer.run(), name="announcing"):
+        await until(lambda: sizes() == [8 * MIB])
+        node.cache.discard(file, Unavailable("it has another size"))
+        await node.downloads.start(request, size=MIB).wait_opened()
+        await announce_now(node)
+        await until(lambda: MIB in sizes(), timeout=5)
 
 
 @pytest.mark.parametrize("is_seeder", [False, True])
