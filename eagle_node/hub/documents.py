@@ -132,14 +132,19 @@ class HubQuery(DocumentQuery, frozen=True):
             commit = parse_file_info((await Page.unpack(found)).body).commit
             paths.add(HubReference(repository, commit).file_path(route.path))
         elif self.path == route.reference.revision_path:
-            body = (await Page.unpack(found)).body if self.is_page else found.body
-            paths.add(HubReference(repository, parse_revision(body).sha).revision_path)
+            commit = parse_revision(await self._body_of(found)).sha
+            paths.add(HubReference(repository, commit).revision_path)
             if route.reference.revision == MAIN and not found.stale:
                 paths.add(repository.api_path)
         elif route.what == "tree" and not self.is_page:
             tree = parse_tree(found.body, route.reference.revision)
             return [self.reference] if tree.has_all_hashes else []
+        elif route.what in _OF_COMMIT and not _is_json(await self._body_of(found)):
+            return []  # the hub would never be asked for it again
         return [msgspec.structs.replace(self, path=path).reference for path in paths]
+
+    async def _body_of(self, found: Manifest) -> bytes:
+        return (await Page.unpack(found)).body if self.is_page else found.body
 
     def revocation(self, denial: Denied) -> Revocation:
         """A hub may refuse one route of its API to a client that may read the files."""
@@ -150,6 +155,14 @@ class HubQuery(DocumentQuery, frozen=True):
         if is_basic or denial.status == 401 or denial.code in _NO_ACCESS:
             return "repository"
         return "document" if self.is_page else "nothing"
+
+
+def _is_json(body: bytes) -> bool:
+    try:
+        msgspec.json.decode(body, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return True
 
 
 def _is_of_commit(route: ApiRoute | FileRoute) -> bool:

@@ -37,7 +37,13 @@ from eagle_node.registry.authorization import (
 from eagle_node.registry.credentials import salted_hash
 from eagle_node.registry.documents import DocumentQuery, Revocation
 from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
-from eagle_node.registry.responses import BlobPermission, Manifest, accepted, is_same_response
+from eagle_node.registry.responses import (
+    MANIFESTS,
+    BlobPermission,
+    Manifest,
+    accepted,
+    is_same_response,
+)
 
 log = logging.getLogger(__name__)
 MAX_BYTES = 256 << 20
@@ -502,7 +508,10 @@ class ManifestCache:
                 raise
             return None
         verify_manifest(head, result)
-        return await self._with_body(query, result)
+        found = await self._with_body(query, result)
+        if found and found.media_type not in MANIFESTS and result.media_type in MANIFESTS:
+            return None  # the stored response had a wrong Content-Type
+        return found
 
     async def _is_stored(self, query: Query) -> bool:
         for digest in await self._last_digests(query):

@@ -12,6 +12,7 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Set
 from itertools import islice
 
+import msgspec
 from msgspec import Struct
 
 from eagle_node.common.errors import (
@@ -280,7 +281,25 @@ def manifest_response(
     if expected not in (None, digest):
         raise DigestMismatch(f"{source} sent manifest {digest} when {expected} was expected")
     size = content_length(headers) if body is None else len(body)
+    if body and media_type not in MANIFESTS:
+        media_type = _own_media_type(body) or media_type
     return Manifest(digest=digest, media_type=media_type, size=size, body=body or b"")
+
+
+class _Typed(Struct, rename="camel"):
+    media_type: str = ""
+
+
+def _own_media_type(body: bytes) -> str:
+    """The one of `MANIFESTS` that a manifest names; else empty.
+
+    Clients choose their parser by ``Content-Type``, and one wrong header would be cached for all.
+    """
+    try:
+        named = msgspec.json.decode(body, type=_Typed).media_type
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        return ""
+    return named if named in MANIFESTS else ""
 
 
 _DETECT_HEADER = zlib.MAX_WBITS | 32

@@ -94,6 +94,16 @@ async def test_a_stored_manifest_is_revalidated_with_head(env: Setup) -> None:
     assert (await env.get(TAG)).body == INDEX.body
 
 
+async def test_a_manifest_that_was_stored_with_a_wrong_type_is_fetched_again(env: Setup) -> None:
+    env.response = replace(IMAGE, media_type="text/plain")
+    await env.get(TAG)
+    env.response = IMAGE
+    for query in (TAG, BY_DIGEST, TAG):
+        env.now += 5
+        assert (await env.get(query)).media_type == OCI_MANIFEST
+    assert env.methods.count("GET") == 2
+
+
 async def test_a_denied_head_is_repeated_as_get(env: Setup) -> None:
     """Some registries do not support HEAD, and only a GET returns the reason."""
     await env.get(TAG)

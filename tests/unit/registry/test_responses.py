@@ -16,6 +16,7 @@ from eagle_node.registry.responses import (
     DOCKER_LIST,
     DOCKER_MANIFEST,
     OCI_INDEX,
+    OCI_MANIFEST,
     Manifest,
     RequestedRange,
     accepted,
@@ -96,6 +97,23 @@ def test_the_digest_is_that_of_the_body_or_the_header_or_the_request() -> None:
     assert made(None, "v1") == Manifest(digest=None, media_type="a/b", size=9)
     assert made(BODY, DIGEST, OTHER).digest == DIGEST
     assert made(None, "v1", DIGEST).digest == made(None, DIGEST, "sha512:00").digest == DIGEST
+
+
+@pytest.mark.parametrize(
+    ("header", "named", "expected"),
+    [
+        ("text/plain", OCI_INDEX, OCI_INDEX),
+        ("", OCI_MANIFEST, OCI_MANIFEST),
+        (OCI_MANIFEST, OCI_INDEX, OCI_MANIFEST),
+        ("a/b", "text/html", "a/b"),
+        ("a/b", 5, "a/b"),
+    ],
+)
+def test_a_manifest_names_its_own_type_if_the_header_names_none(
+    header: str, named: object, expected: str
+) -> None:
+    body = json.dumps({"mediaType": named}).encode()
+    assert made(body, "v1", kind=header).media_type == expected
 
 
 @pytest.mark.parametrize("body", [BODY, None])
