@@ -89,6 +89,7 @@ class Download:
         self._revoke = revoke
         self._requests = [request]
         """The one whose credentials are used, then the later ones."""
+        self._failed: set[BlobRef] = set()
         self._is_whole = request.is_whole
         self._is_for_this_host = False
         self._signs = 0
@@ -150,6 +151,15 @@ class Download:
         self._report(refusal)
         self._requests[0] = self._requests.pop()
         return True
+
+    def use_other_repository(self) -> bool:
+        """The one in use has failed. False unless a client has named one that has not."""
+        self._failed.add(self.request.blob)
+        others = [each for each in self._requests if each.blob not in self._failed]
+        if others:
+            self._requests = [others.pop(), *others]
+            return True
+        return False
 
     def _report(self, refusal: Denied) -> None:
         """A refusal of a download ends the client's permissions, as that of a check does."""

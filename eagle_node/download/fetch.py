@@ -111,12 +111,18 @@ class Fetcher:
                 log.info(text, download.digest, error)
                 self._swarm = None
             except Unavailable as error:
-                if not self._has_skipped_holders:
+                if self._has_skipped_holders:
+                    log.info("%s: %s; asking its holders in other zones", download.digest, error)
+                    self._has_origin = False
+                    self._has_skipped_holders = False
+                    self._peers_failed_at = -math.inf
+                elif download.file is not None and download.use_other_repository():
+                    log.info(
+                        "%s continues as %s: %s", download.digest, download.request.blob, error
+                    )
+                    self._has_origin = True
+                else:
                     raise
-                log.info("%s: %s; asking its holders in other zones", download.digest, error)
-                self._has_origin = False
-                self._has_skipped_holders = False
-                self._peers_failed_at = -math.inf
 
     async def _from_peers(self) -> bool:
         """False if the origin has to send the rest."""

@@ -178,6 +178,11 @@ class DownloadManager:
                     raise
                 log.info("%s was denied to the first client that asked: %s", request.blob, error)
                 continue
+            except Unavailable as error:
+                if download.first.blob == request.blob:
+                    raise
+                log.info("%s has failed in the first client's repository: %s", request.blob, error)
+                continue
             if (handle := self.cache.hold(file)) is not None:
                 break
             await download.wait_finished()

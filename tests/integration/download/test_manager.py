@@ -17,6 +17,7 @@ from eagle_node.download.download import BlobRequest, Download
 from eagle_node.download.manager import OpenBlob
 from eagle_node.download.own_node import OwnNode
 from eagle_node.registry.credentials import ANONYMOUS
+from eagle_node.registry.names import Repository
 from eagle_node.registry.responses import BlobPermission
 from tests.integration.download.builders import (
     LOOPBACK,
@@ -99,6 +100,28 @@ async def test_a_denial_reaches_only_the_client_that_started_the_download(
         await denied
     assert await allowed == DATA
     assert node.origins.fetched == [WRONG, RIGHT]
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_a_failing_repository_does_not_fail_a_client_of_another(
+    nodes: Nodes, node: LocalNode, has_begun: bool
+) -> None:
+    """A registry may be a proxy for some repositories, and their layers may be in its own too."""
+    other = Repository(BLOB.registry, "healthy")
+    node.origins.add(DATA, repository=other)
+    failing = node.origins.add(DATA, hold_at=0)
+    failing.breaks = {0: 1}
+    failing.refusals = dict.fromkeys(range(has_begun, 99), Unavailable("it answers 502"))
+    if not has_begun:
+        failing.may_answer.clear()
+    first = nodes.start_reading(node, BLOB)
+    await failing.until(opened=1)
+    later = nodes.start_reading(node, blob_of(DATA, other))
+    await until(lambda: node.origins.checked)
+    failing.may_answer.set()
+    failing.may_send.set()
+    assert await later == DATA
+    await asyncio.gather(first, return_exceptions=True)
 
 
 async def test_clients_that_leave_before_the_size_is_known_do_not_affect_the_others(
