@@ -46,6 +46,7 @@ _PREFIX = re.compile(r"(?:/[A-Za-z0-9._~%+@:=,-]+)*")
 _WITHIN_REPOSITORY = ("RevisionNotFound", "EntryNotFound")
 """Codes of a 404 that says nothing about the client's access."""
 _NO_ACCESS = ("RepoNotFound", "GatedRepo")
+_HIDDEN_HASH = re.compile(rb'"oid"\s*:\s*"\*')
 _OF_COMMIT = ("revision", "tree", "treesize", "paths-info", "commits")
 """The routes whose answers depend on nothing but the commit."""
 JOINED = ("", "refs", "revision", "tree")
@@ -139,8 +140,8 @@ class HubQuery(DocumentQuery, frozen=True):
         elif route.what == "tree" and not self.is_page:
             tree = parse_tree(found.body, route.reference.revision)
             return [self.reference] if tree.has_all_hashes else []
-        elif route.what in _OF_COMMIT and not _is_json(await self._body_of(found)):
-            return []  # the hub would never be asked for it again
+        elif route.what in _OF_COMMIT and not _may_be_stored(await self._body_of(found)):
+            return []
         return [msgspec.structs.replace(self, path=path).reference for path in paths]
 
     async def _body_of(self, found: Manifest) -> bytes:
@@ -157,12 +158,13 @@ class HubQuery(DocumentQuery, frozen=True):
         return "document" if self.is_page else "nothing"
 
 
-def _is_json(body: bytes) -> bool:
+def _may_be_stored(body: bytes) -> bool:
+    """Whether an answer about a commit is JSON, and hides no hash: another client may get more."""
     try:
         msgspec.json.decode(body, type=msgspec.Raw)
     except (msgspec.DecodeError, RecursionError):
         return False
-    return True
+    return _HIDDEN_HASH.search(body) is None
 
 
 def _is_of_commit(route: ApiRoute | FileRoute) -> bool:

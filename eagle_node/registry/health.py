@@ -142,7 +142,12 @@ class RegistryHealth:
             self._limit(_key(registry, credentials, quota), wait_s, Unavailable(message))
 
     def failed(
-        self, registry: str, credentials: Credentials, error: EagleError, sent_at: float
+        self,
+        registry: str,
+        credentials: Credentials,
+        error: EagleError,
+        sent_at: float,
+        quota: str = "",
     ) -> None:
         """Record a request that has no usable response, or was denied a token.
 
@@ -164,7 +169,7 @@ class RegistryHealth:
                 if error.may_concern_sender:
                     self._record_unusable(registry, str(error))
                 if error.status == 429:
-                    self._limit(_key(registry, credentials), error.retry_after_s, error)
+                    self._limit(_key(registry, credentials, quota), error.retry_after_s, error)
 
     def fell_silent(self, registry: str, reason: str) -> None:
         """Record that neither requests nor pings are answered. They are still waited for."""
@@ -251,7 +256,7 @@ class RegistryHealth:
             self._failing.set(registry, failure, ttl_s=max(ttl_s, FORGET_S))
 
 
-def _key(registry: str, credentials: Credentials, quota: str = "") -> tuple[str, bytes]:
+def _key(registry: str, credentials: Credentials, quota: str) -> tuple[str, bytes]:
     return registry, salted_hash(quota, credentials=credentials)
 
 

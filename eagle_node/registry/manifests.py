@@ -39,6 +39,8 @@ from eagle_node.registry.documents import DocumentQuery, Revocation
 from eagle_node.registry.names import REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.responses import (
     MANIFESTS,
+    OCI_INDEX,
+    OCI_MANIFEST,
     BlobPermission,
     Manifest,
     accepted,
@@ -508,10 +510,7 @@ class ManifestCache:
                 raise
             return None
         verify_manifest(head, result)
-        found = await self._with_body(query, result)
-        if found and found.media_type not in MANIFESTS and result.media_type in MANIFESTS:
-            return None  # the stored response had a wrong Content-Type
-        return found
+        return await self._with_body(query, result)
 
     async def _is_stored(self, query: Query) -> bool:
         for digest in await self._last_digests(query):
@@ -520,12 +519,14 @@ class ManifestCache:
         return False
 
     async def _with_body(self, query: Query, result: Manifest) -> Manifest | None:
-        """Add the stored body to ``result`` if ``query`` needs one. None: it is not stored."""
+        """Add the stored body to ``result`` if ``query`` needs one. None: it must be fetched."""
         if result.body or _is_head(query):
             return result
         if result.digest is None:
             return None
         stored = await self._store.get(result.digest, query.registry)
+        if stored and stored.media_type not in MANIFESTS and result.media_type in MANIFESTS:
+            return None  # it came with a wrong Content-Type
         return stored and replace(
             result, media_type=stored.media_type, size=stored.size, body=stored.body, source="cache"
         )
@@ -545,11 +546,28 @@ class ManifestCache:
         To revoke the digest's permission is not enough, because pulls by other names renew it.
         """
         digests = await self._last_digests(query, any_accept=True)
+        if await self._may_concern_accept(query, digests, denial):
+            return
         self._revoke(query, digests, denial)
         if await self._is_absence_needed(query, denial, is_stored=bool(digests)):
             for digest in digests:
                 self.authorizations.revoke(_confirmation(query, digest), query.credentials, denial)
             self.authorizations.put_allowed(_absence(query), query.credentials)
+
+    async def _may_concern_accept(
+        self, query: Query, digests: Sequence[Digest], denial: Denied
+    ) -> bool:
+        """Whether ``denial`` may only mean that ``Accept`` names none of the stored manifests.
+
+        distribution answers 404 for an OCI manifest then, also to ``*/*``. Only a GET tells why.
+        """
+        if denial.status != 404 or not (digests and isinstance(query, ManifestQuery)):
+            return False
+        if not _is_head(query):
+            return "accept header does not support" in str(denial)
+        unnamed = {OCI_MANIFEST, OCI_INDEX} - _accepts(query)
+        stored = [await self._store.get(digest, query.registry) for digest in digests]
+        return all(each is not None and each.media_type in unnamed for each in stored)
 
     async def _is_absence_needed(self, query: Query, denial: Denied, *, is_stored: bool) -> bool:
         """Whether ``denial`` says that a tag or branch does not exist, and an outage needs that.

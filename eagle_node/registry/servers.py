@@ -74,7 +74,10 @@ class Resource(Struct, frozen=True):
     may_be_html: bool = False
     """Whether its name is that of a web page, so that such a response is no login page."""
     quota: str = ""
-    """The rate limit that it counts against, if the origin has several."""
+    """The rate limit that it counts against, if the origin has several.
+
+    In a registry each repository counts as one: a proxy for others may pass on their 429.
+    """
     mirrored_as: Literal["digest", "tag"] | None = None
     """How it is named, if the registry's mirrors are asked first."""
 
@@ -254,7 +257,7 @@ class Servers:
             named_by=repository.named_by,
             follow=follows,
             is_for_thread=is_for_thread,
-            quota=resource.quota,
+            quota=resource.quota or ("" if resource.is_client_url else repository.name),
         )
         async with AsyncExitStack() as held:
 
@@ -358,7 +361,7 @@ class Servers:
             try:
                 reply = await send()
             except EagleError as error:
-                self._health.failed(registry, effective, error, sent_at)
+                self._health.failed(registry, effective, error, sent_at, request.quota)
                 raise
             read.reply = reply
             with closing(reply):

@@ -242,6 +242,20 @@ async def test_a_seeder_that_has_missed_a_push_moves_no_tag_back_in_an_outage(
             await pull_image(await here.node("b", *pins), new)
 
 
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_a_404_for_the_accept_header_of_curl_ends_no_tag(tmp_path: Path, method: str) -> None:
+    """distribution sends an OCI manifest only to a client that names its type."""
+    image = random_image(tmp_path / "image", [MIB])
+    async with site(tmp_path, "--tag-ttl=0.001", image=image) as here:
+        seeder, host = await here.nodes("seeder", "host")
+        await pull_image(host, image)
+        url = manifest_url(host, "latest")
+        assert (await http.request(method, url, headers={"Accept": "*/*"})).status == 404
+        await here.registry.process.kill()
+        for node in (host, seeder):
+            await pull_image(node, image)
+
+
 async def test_a_failed_upload_is_repeated_when_the_store_works_again(
     tmp_path: Path, store: Path
 ) -> None:

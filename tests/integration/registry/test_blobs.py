@@ -15,6 +15,7 @@ from eagle_node.common.values import digest_of
 from eagle_node.registry.credentials import ANONYMOUS
 from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.images import parse_image, resolve_image
+from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import MAX_MANIFEST, OCI_INDEX, RequestedRange
 from eagle_node.registry.transport import USER_AGENT
 from eagle_node.upstream.web import WebUpstream
@@ -144,6 +145,15 @@ async def test_a_4xx_is_a_denial_with_its_headers(servers: Servers, status: int,
         assert (caught.value.status, caught.value.code) == (status, code)
         assert caught.value.challenge == ('Digest realm="r"' if status == 401 else None)
         assert caught.value.retry_after_s == (30 if status == 429 else None)
+
+
+async def test_a_rate_limit_blocks_only_its_repository(servers: Servers) -> None:
+    origin, client = await servers.connect(respond(429, {"Retry-After": "600"}))
+    other = BlobRef(Repository(BLOB.registry, "other"), BLOB.digest)
+    for blob, requests in ((BLOB, 1), (BLOB, 1), (other, 2)):
+        with pytest.raises(Denied):
+            await check(client, blob=blob)
+        assert len(origin.requests) == requests
 
 
 async def test_a_wait_until_a_date_counts_from_the_registrys_clock(servers: Servers) -> None:

@@ -100,6 +100,7 @@ async def test_a_manifest_that_was_stored_with_a_wrong_type_is_fetched_again(env
     env.response = IMAGE
     for query in (TAG, BY_DIGEST, TAG):
         env.now += 5
+        await env.get(HEAD)  # as a host asks its seeder
         assert (await env.get(query)).media_type == OCI_MANIFEST
     assert env.methods.count("GET") == 2
 
