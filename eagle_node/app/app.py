@@ -13,8 +13,9 @@ import logging
 import resource
 import socket
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence, Set
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from time import thread_time
 from typing import Any
 
@@ -182,7 +183,7 @@ async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
     ports_file = parts.config.data_dir / "ports.json"
     ports_file.unlink(missing_ok=True)
     await build(parts, reloader, clones)
-    parts.stack.callback(ports_file.unlink, missing_ok=True)
+    parts.stack.callback(_remove_if_possible, ports_file)
     write_ports = partial(write_atomically, ports_file, json.dumps(parts.ports).encode())
     try:
         write_ports()
@@ -190,6 +191,12 @@ async def _start(parts: Parts, reloader: Reloader, clones: CloneWatch) -> None:
         log.warning("cannot write %s: %s; trying again", ports_file, error.strerror)
         parts.work["ports file"] = partial(retry_write, write_ports)
     _log_start(parts)
+
+
+def _remove_if_possible(path: Path) -> None:
+    """The disk may have become read-only."""
+    with suppress(OSError):
+        path.unlink()
 
 
 def _kept_listeners(parts: Parts, config: Config) -> dict[str, socket.socket]:

@@ -336,18 +336,22 @@ async def follow_address(
     any more keeps the last one.
     """
     with net.InterfaceWatch() as interfaces:
-        known = others()
-        changed = True
+        known: Set[str] | None = None  # the result of ``others``, unless an interface has changed
         while True:
-            if changed and (found := await _new_host(config, current, others)):
+            found = ""
+            try:
+                if (hosts := others()) != known:
+                    found = await _new_host(config, current, others)
+                    known = hosts
+            except OSError as error:  # such as too many open files
+                log.debug("cannot look at this host's addresses: %s", error)
+            if found:
                 text = "the address of this host has changed from %s to %s: advertising it"
                 log.warning(text, current, found)
                 current = found
                 await move(found)
-            changed = await interfaces.wait(ticks.until_tick(_POLL_S))
-            before = known
-            known = others()
-            changed = changed or known != before
+            if await interfaces.wait(ticks.until_tick(_POLL_S)):
+                known = None
 
 
 async def _new_host(config: Config, current: str, others: Callable[[], Set[str]]) -> str:

@@ -6,6 +6,7 @@ import errno
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -162,7 +163,8 @@ class Problems(Struct, frozen=True, kw_only=True):
         host = self.host()
         members = [each.address.host for each in cluster.members().values()]
         if family := missing_family([host], members):
-            family = missing_family([host, *interface_addresses()], members)
+            with suppress(OSError):  # such as too many open files
+                family = missing_family([host, *interface_addresses()], members)
         if family:
             yield warning(
                 "address",

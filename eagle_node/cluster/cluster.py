@@ -30,7 +30,7 @@ from eagle_node.cluster.swim.members import Change, MemberJoined
 from eagle_node.cluster.swim.messages import Member, MemberState
 from eagle_node.cluster.swim.service import JoinFailure, Membership, next_incarnation
 from eagle_node.cluster.virtual_ip import VirtualIp
-from eagle_node.common.errors import Finding, Unavailable, error, warning
+from eagle_node.common.errors import Finding, StartError, Unavailable, error, warning
 from eagle_node.common.listener import PeerListener
 from eagle_node.common.metrics import Metrics
 from eagle_node.common.net import Address, interface_addresses
@@ -133,6 +133,7 @@ class Cluster:
         self._metrics = metrics
         self._listener = listener
         self._saved = SavedMembers(config.data_dir / "members.json", config.join)
+        self._incarnation_file = config.data_dir / "incarnation"
         self._removed: Set[str] = frozenset()
         self._seen: dict[NodeId, tuple[Member, Candidate | None]] = {}
         self._candidates: tuple[Candidate, ...] = ()
@@ -151,20 +152,23 @@ class Cluster:
 
     async def __aenter__(self) -> Self:
         node_metadata(self._config, ELECTABLE, fitness=_LEAST_FIT)  # it must fit later, too
-        await self._open()
+        async with AsyncExitStack() as stack:
+            if self._config.vip is not None:  # its checks are for a start, and not for a move
+                vip = VirtualIp(self._config.vip, on_change=self._update_join_addresses)
+                self._vip = await stack.enter_async_context(vip)
+            await self._open(next_incarnation(self._incarnation_file))
+            stack.push_async_callback(self._close)
+            self._resources = stack.pop_all()
         if self._keys is not None:
             self._keys.on_change.append(lambda keys: self._membership.use_keys(keys))
         return self
 
-    async def _open(self) -> None:
+    async def _open(self, incarnation: int) -> None:
         config = self._config
         self._has_member = asyncio.Event()
         if self._trust.knows_callers:
             await self._saved.load(self._host)
         async with AsyncExitStack() as stack:
-            if config.vip is not None:
-                vip = VirtualIp(config.vip, on_change=self._update_join_addresses)
-                self._vip = await stack.enter_async_context(vip)
             membership = Membership(
                 node_id=self._node_id,
                 host=self._host,
@@ -173,7 +177,7 @@ class Cluster:
                 cluster=config.cluster,
                 keys=self._keys.keys if self._keys is not None else None,
                 metrics=self._metrics,
-                incarnation=next_incarnation(config.data_dir / "incarnation"),
+                incarnation=incarnation,
             )
             membership.on_duplicate = self.on_duplicate
             self._membership = membership
@@ -205,7 +209,7 @@ class Cluster:
 
     async def __aexit__(self, *_: object) -> None:
         """Release the virtual IP and the leases, and leave the cluster."""
-        await self._close()
+        await self._resources.aclose()
 
     async def _close(self) -> None:
         await self._stack.aclose()
@@ -440,7 +444,12 @@ class Cluster:
                 self._moved.clear()
                 self._is_moving = True
             await self._close()
-            await self._open()
+            try:
+                incarnation = next_incarnation(self._incarnation_file)
+            except StartError as error:
+                log.warning("%s; the node joins again all the same", error)
+                incarnation = self._membership.own.incarnation + 1
+            await self._open(incarnation)
 
     async def _run_leases(self) -> None:
         # Look for other nodes first. Otherwise this node creates a cluster that must be merged.

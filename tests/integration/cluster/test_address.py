@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import resource
 import time
 from pathlib import Path
 
@@ -173,6 +174,26 @@ async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None
         assert await here.registry.blob_requests() == {early: 1, late: 1}
         assert second.log().count("starts on") == 1
         assert f"has changed from {b.address} to {moved}" in second.log()
+
+
+@pytest.mark.parametrize("obstacle", ["virtual IP", "disk", "open files"])
+async def test_no_obstacle_to_a_new_address_ends_a_node(tmp_path: Path, obstacle: str) -> None:
+    """The host leaves the virtual IP's network, cannot count a start, or cannot open a socket."""
+    flags = ["--vip=10.77.0.100/16"] if obstacle == "virtual IP" else []
+    async with site(tmp_path, "--role=auto", DEFAULT_PORT, *flags, hosts=["a"]) as here:
+        node = await here.node("a", advertise=False)
+        limits = resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE)
+        if obstacle == "disk":
+            (counter := node.directory / "data" / "incarnation").unlink()
+            counter.mkdir()
+        elif obstacle == "open files":
+            resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+        await here.net["a"].ip("address flush dev eth0", "address add 10.99.0.1/16 dev eth0")
+        if obstacle == "open files":
+            await asyncio.sleep(2)
+            resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, limits)
+        await node.until_logged("to 10.99.0.1")
+        await until_converged_at({"10.99.0.1": node})
 
 
 @pytest.mark.slow
