@@ -220,9 +220,7 @@ class DownloadManager:
         request = await self.request(blob, credentials)
         with self.downloads.client_opening(blob.digest):
             permission = await self.authorize(request)
-        if permission.size is None and self.has_copy_for(request):
-            return self.cache.size(blob.digest)
-        return permission.size
+        return self.cache.size(blob.digest) if self.has_copy_for(request) else permission.size
 
     async def fetch(self, blob: BlobRef, credentials: Credentials) -> None:
         """Download a blob into the cache. A cached one needs no permission: nobody reads it.

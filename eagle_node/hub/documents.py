@@ -198,6 +198,11 @@ class HubFile(Struct, frozen=True, kw_only=True):
         """None if it is in LFS."""
         return GitBlob.of(self.etag, self.size) if self.is_in_git else None
 
+    @property
+    def is_wrongly_empty(self) -> bool:
+        """Whether its size is 0, but its hash is not that of an empty file."""
+        return not (self.size or GitBlob.of(self.etag, 0).matches(b""))
+
 
 def parse_etag(header: str) -> str | None:
     """The `HubFile.etag` in a header; None if it has something else."""

@@ -29,6 +29,7 @@ from eagle_node.common.errors import (
     Denied,
     DigestMismatch,
     EagleError,
+    SizeMismatch,
     Unavailable,
     Unverifiable,
     is_outage,
@@ -231,6 +232,14 @@ class Models:
         """A client of this node has written to ``repository``."""
         self._authorizations.source.repository_changed(self._stored_as(repository, client))
         self.forget()
+
+    async def require_size(self, found: ModelFile, size: int) -> None:
+        """Raise `SizeMismatch` unless the hub has stated ``size``. It is asked anew next time."""
+        if size != found.file.size:
+            await self._documents.discard(self._stored_as(found.commit.repository, found.client))
+            self.forget()
+            stated = f"the hub has stated {found.file.size}"
+            raise SizeMismatch(f"{found.file.path} has {size} bytes, but {stated}; try again")
 
     def forget(self) -> None:
         """Drop the listings, which other nodes may have sent."""
@@ -456,7 +465,7 @@ class Models:
             raise OnlyInXet(commit, path)
         if path not in snapshot.tree.files and snapshot.is_complete:
             return await self._find_unlisted(commit, path, client)
-        if (file := snapshot.tree.files.get(path)) is None:
+        if (file := snapshot.tree.files.get(path)) is None or file.is_wrongly_empty:
             return None
         try:
             permission = await self._check(commit, snapshot.sample or file, client)

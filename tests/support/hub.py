@@ -155,6 +155,8 @@ class Hub:
         """Whether the 404 for a file has a code and a commit. Some caches of the hub drop both."""
         self.wrong: dict[str, int] = {}
         """For how many more GETs a file has a wrong first byte, by its path."""
+        self.listed_sizes: dict[str, int] = {}
+        """The wrong size that the lists of a commit's files state, by path."""
         self.answering = asyncio.Event()
         self.answering.set()
         self.pause_at: int | None = None
@@ -347,9 +349,11 @@ class Hub:
             for each in sorted(directories)
         ]
         is_hidden = self._is_gated(request, repository)
-        return entries + [
-            each.entry(is_hidden=is_hidden, has_xet=self.has_xet) for each in files.values()
-        ]
+        for file in files.values():
+            entries.append(entry := file.entry(is_hidden=is_hidden, has_xet=self.has_xet))
+            if file.path in self.listed_sizes:
+                entry["size"] = entry.get("lfs", {})["size"] = self.listed_sizes[file.path]
+        return entries
 
     def _tree(
         self, request: web.Request, entries: list[dict[str, Any]], directory: str

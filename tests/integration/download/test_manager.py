@@ -139,6 +139,12 @@ async def test_clients_that_leave_before_the_size_is_known_do_not_affect_the_oth
     assert await node.cache.space.drop(BLOB.digest)
 
 
+async def test_the_size_of_a_verified_copy_corrects_that_of_the_origin(node: LocalNode) -> None:
+    await node.add(DATA)
+    node.origins.head = BlobPermission(size=1)
+    assert await node.manager.size(BLOB, RIGHT) == SIZE
+
+
 async def test_asking_for_the_size_downloads_nothing(node: LocalNode) -> None:
     source = node.origins.add(DATA)
     assert await node.manager.size(BLOB, RIGHT) == SIZE

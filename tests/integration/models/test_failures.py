@@ -53,6 +53,21 @@ async def test_a_client_that_has_got_wrong_bytes_is_never_resumed(
         assert await here.client(node, version).content(MODEL, WEIGHTS) == LARGE
 
 
+@pytest.mark.parametrize("size", [0, 1000, 9 * MIB])
+async def test_a_wrong_size_in_one_listing_cuts_no_file_short(tmp_path: Path, size: int) -> None:
+    """Clients check only the size. The first attempt may fail."""
+    weights = LARGE[: 3 * MIB]
+    async with mirrors(tmp_path, 2) as here:
+        hub, (_, node) = here.hub, here.nodes
+        commit = hub.commit(MODEL, {"README.md": b"a sample", WEIGHTS: weights})
+        hub.listed_sizes[WEIGHTS] = size
+        await http.get(f"{node.proxy_url}/hf/api/models/{MODEL}/tree/{commit}?recursive=true")
+        await ask(node, f"{commit}/README.md")
+        hub.listed_sizes.clear()
+        answers = [await ask(node, f"{commit}/{WEIGHTS}") for _ in range(2)]
+        assert {each.body for each in answers if each.status == 200} == {weights}
+
+
 @pytest.mark.slow
 async def test_a_hub_that_keeps_sending_wrong_bytes_fails_the_client(tmp_path: Path) -> None:
     async with mirrors(tmp_path, 2) as here:
