@@ -444,6 +444,8 @@ class Cluster:
                 self._moved.clear()
                 self._is_moving = True
             await self._close()
+            if self._vip is not None:
+                await self._vip.choose_again()
             try:
                 incarnation = next_incarnation(self._incarnation_file)
             except StartError as error:

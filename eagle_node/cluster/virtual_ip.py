@@ -160,6 +160,8 @@ class VirtualIp:
         self._conflicts: arp.ConflictDetector | None = None
         self._error = ""
         """Why this node has the lease, but not the address."""
+        self._unfit = ""
+        """Why no interface fits since the host's address has changed."""
 
     async def __aenter__(self) -> Self:
         from pyroute2.iproute.linux import AsyncIPRoute  # needs 13 MiB
@@ -176,10 +178,19 @@ class VirtualIp:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
+    async def choose_again(self) -> None:
+        """Find the interface after the host's address has changed. Call it while it is released."""
+        try:
+            self._interface = await find_interface(self._vip)
+        except StartError as error:
+            self._unfit = str(error)
+        else:
+            self._unfit = ""
+
     @property
     def is_link_down(self) -> bool:
         """Whether no client could reach the address here. The kernel would add it all the same."""
-        return is_link_down(self._interface.name)
+        return bool(self._unfit) or is_link_down(self._interface.name)
 
     @property
     def is_reachable(self) -> bool:
@@ -188,6 +199,9 @@ class VirtualIp:
 
     def problems(self) -> list[Finding]:
         """What keeps the address from this node."""
+        if self._unfit:
+            text = f"this node cannot hold the virtual IP: {self._unfit}"
+            return [warning("virtual IP", text, "correct the host's address, or --vip")]
         if self.is_link_down:
             name = self._interface.name
             text = f"this node cannot hold the virtual IP: {name} is down"
@@ -297,7 +311,7 @@ class VirtualIp:
     def _require_link(self) -> None:
         """Probes prove nothing unless the link is up before and after them."""
         if self.is_link_down:
-            raise Unavailable(f"{self._interface.name} is down")
+            raise Unavailable(self._unfit or f"{self._interface.name} is down")
 
     async def _put(self) -> None:
         """Add the address or renew its lifetime: whole seconds, never beyond the lease."""

@@ -194,6 +194,16 @@ async def test_no_obstacle_to_a_new_address_ends_a_node(tmp_path: Path, obstacle
             resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, limits)
         await node.until_logged("to 10.99.0.1")
         await until_converged_at({"10.99.0.1": node})
+        if obstacle == "virtual IP":
+            await node.until_status(lambda status: "in its network" in str(problems(status)))
+            await here.net["a"].ip(
+                "address flush dev eth0",
+                "link add eth1 type veth peer name port",
+                "link set port up",
+                "link set eth1 up",
+                "address add 10.77.0.55/16 dev eth1",
+            )
+            await node.until_logged("took virtual IP 10.77.0.100 on eth1")
 
 
 @pytest.mark.slow
