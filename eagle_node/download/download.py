@@ -89,7 +89,8 @@ class Download:
         self._revoke = revoke
         self._requests = [request]
         """The one whose credentials are used, then the later ones."""
-        self._failed: set[BlobRef] = set()
+        self._failed: dict[BlobRef, Unavailable] = {}
+        """The error of each repository that it has left."""
         self._is_whole = request.is_whole
         self._is_for_this_host = False
         self._signs = 0
@@ -152,9 +153,9 @@ class Download:
         self._requests[0] = self._requests.pop()
         return True
 
-    def use_other_repository(self) -> bool:
+    def use_other_repository(self, error: Unavailable) -> bool:
         """The one in use has failed. False unless a client has named one that has not."""
-        self._failed.add(self.request.blob)
+        self._failed[self.request.blob] = error
         others = [each for each in self._requests if each.blob not in self._failed]
         if others:
             self._requests = [others.pop(), *others]
@@ -225,6 +226,7 @@ class Download:
         """Give the outcome to all who wait, and release the file."""
         if isinstance(error, Denied):
             self._report(error)
+            error = next(iter(self._failed.values()), error)  # their clients were not refused
         if not self.opened.done():
             has_failed = not isinstance(error, Denied | Downgrade | Unverifiable)
             self.trace.is_for_this_host = self._is_for_this_host and has_failed

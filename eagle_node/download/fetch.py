@@ -116,7 +116,7 @@ class Fetcher:
                     self._has_origin = False
                     self._has_skipped_holders = False
                     self._peers_failed_at = -math.inf
-                elif download.file is not None and download.use_other_repository():
+                elif download.file is not None and download.use_other_repository(error):
                     log.info(
                         "%s continues as %s: %s", download.digest, download.request.blob, error
                     )

@@ -163,6 +163,7 @@ class DownloadManager:
         Without a ``size`` a new download learns it from its source, and fetches the whole blob.
         Raises as `open` does.
         """
+        may_retry = True
         while (handle := await self.cache.open(request.blob.digest, request.origins)) is None:
             download = self.downloads.opening(request)
             is_own = download is None
@@ -179,8 +180,9 @@ class DownloadManager:
                 log.info("%s was denied to the first client that asked: %s", request.blob, error)
                 continue
             except Unavailable as error:
-                if download.first.blob == request.blob:
+                if download.first.blob == request.blob or not may_retry:
                     raise
+                may_retry = False
                 log.info("%s has failed in the first client's repository: %s", request.blob, error)
                 continue
             if (handle := self.cache.hold(file)) is not None:

@@ -124,6 +124,25 @@ async def test_a_failing_repository_does_not_fail_a_client_of_another(
     await asyncio.gather(first, return_exceptions=True)
 
 
+async def test_no_client_gets_the_refusal_of_another_repository(
+    nodes: Nodes, node: LocalNode
+) -> None:
+    """A host would revoke its client's permission at such an answer of its seeder."""
+    other = Repository(BLOB.registry, "refusing")
+    node.origins.add(DATA, repository=other).refusals = {0: refusal()}
+    failing = node.origins.add(DATA, hold_at=0)
+    failing.breaks = {0: 1}
+    failing.refusals = dict.fromkeys(range(1, 99), Unavailable("it answers 502"))
+    first = nodes.start_reading(node, BLOB)
+    await failing.until(opened=1)
+    later = nodes.start_reading(node, blob_of(DATA, other))
+    await until(lambda: node.origins.checked)
+    failing.may_send.set()
+    with pytest.raises(Unavailable, match="502"):
+        await first
+    await asyncio.gather(later, return_exceptions=True)
+
+
 async def test_clients_that_leave_before_the_size_is_known_do_not_affect_the_others(
     nodes: Nodes, node: LocalNode
 ) -> None:
