@@ -192,7 +192,7 @@ class FileSender(Struct, frozen=True):
         """A reader for a client that checks nothing, within the budget. Raises `EagleError`."""
         async with sending(request, origin_to_ask(self.manager, blob)):
             with await self._open(found, blob, is_whole=is_whole) as reader:
-                await self.models.require_size(found, reader.size)
+                await self.models.require_size(found, reader.size, is_verified=reader.is_verified)
                 yield reader
 
     async def _read_whole(self, found: ModelFile, blob: BlobRef, write: Write) -> None:

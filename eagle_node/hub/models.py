@@ -233,13 +233,20 @@ class Models:
         self._authorizations.source.repository_changed(self._stored_as(repository, client))
         self.forget()
 
-    async def require_size(self, found: ModelFile, size: int) -> None:
-        """Raise `SizeMismatch` unless the hub has stated ``size``. It is asked anew next time."""
-        if size != found.file.size:
-            await self._documents.discard(self._stored_as(found.commit.repository, found.client))
-            self.forget()
-            stated = f"the hub has stated {found.file.size}"
-            raise SizeMismatch(f"{found.file.path} has {size} bytes, but {stated}; try again")
+    async def require_size(self, found: ModelFile, size: int, *, is_verified: bool) -> None:
+        """Raise unless the hub has stated ``size``, the size of the file's blob.
+
+        Before the blob ``is_verified``, either may be wrong: `DigestMismatch`. Afterwards the
+        hub's answers are discarded: `SizeMismatch`, so the client's request may be forwarded.
+        """
+        if size == found.file.size:
+            return
+        text = f"{found.file.path} has {size} bytes, but the hub has stated {found.file.size}"
+        if not is_verified:
+            raise DigestMismatch(f"{text}; try again")
+        await self._documents.discard(self._stored_as(found.commit.repository, found.client))
+        self.forget()
+        raise SizeMismatch(text)
 
     def forget(self) -> None:
         """Drop the listings, which other nodes may have sent."""

@@ -257,7 +257,7 @@ class Servers:
             named_by=repository.named_by,
             follow=follows,
             is_for_thread=is_for_thread,
-            quota=resource.quota or ("" if resource.is_client_url else repository.name),
+            quota=repository.name if resource.path.startswith("/v2/") else resource.quota,
         )
         async with AsyncExitStack() as held:
 

@@ -157,6 +157,8 @@ class Hub:
         """For how many more GETs a file has a wrong first byte, by its path."""
         self.listed_sizes: dict[str, int] = {}
         """The wrong size that the lists of a commit's files state, by path."""
+        self.stored_sizes: dict[str, int] = {}
+        """Of how many bytes the storage has a truncated copy, by path."""
         self.answering = asyncio.Event()
         self.answering.set()
         self.pause_at: int | None = None
@@ -418,7 +420,7 @@ class Hub:
     async def _send(
         self, request: web.Request, file: File, headers: Mapping[str, str]
     ) -> web.StreamResponse:
-        size = len(file.content)
+        size = self.stored_sizes.get(file.path, len(file.content))
         first, stop, _ = request.http_range.indices(size)
         if stop - first > _MAX_GET and request.method == "GET":
             return web.Response(status=400)

@@ -55,7 +55,7 @@ async def test_a_client_that_has_got_wrong_bytes_is_never_resumed(
 
 @pytest.mark.parametrize("size", [0, 1000, 9 * MIB])
 async def test_a_wrong_size_in_one_listing_cuts_no_file_short(tmp_path: Path, size: int) -> None:
-    """Clients check only the size. The first attempt may fail."""
+    """Clients check only the size. The first attempts may fail."""
     weights = LARGE[: 3 * MIB]
     async with mirrors(tmp_path, 2) as here:
         hub, (_, node) = here.hub, here.nodes
@@ -64,8 +64,21 @@ async def test_a_wrong_size_in_one_listing_cuts_no_file_short(tmp_path: Path, si
         await http.get(f"{node.proxy_url}/hf/api/models/{MODEL}/tree/{commit}?recursive=true")
         await ask(node, f"{commit}/README.md")
         hub.listed_sizes.clear()
-        answers = [await ask(node, f"{commit}/{WEIGHTS}") for _ in range(2)]
-        assert {each.body for each in answers if each.status == 200} == {weights}
+        download = partial(ask, node, f"{commit}/{WEIGHTS}")
+        assert (await until_value(download, lambda got: got.status == 200)).body == weights
+
+
+async def test_a_short_response_of_the_storage_is_no_file_and_ends_no_outage_cover(
+    tmp_path: Path,
+) -> None:
+    async with mirrors(tmp_path, 1, "--tag-ttl=0") as here:
+        hub, (node,) = here.hub, here.nodes
+        hub.commit(MODEL, {"README.md": b"cached", WEIGHTS: LARGE[: 3 * MIB]})
+        await ask(node, "main/README.md")
+        hub.stored_sizes[WEIGHTS] = 2 * MIB
+        assert (await ask(node, f"main/{WEIGHTS}")).status == 502
+        hub.status = 503
+        assert (await ask(node, "main/README.md")).body == b"cached"
 
 
 @pytest.mark.slow
