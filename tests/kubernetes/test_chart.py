@@ -503,7 +503,7 @@ class TestWaysToInstall:
         await release.install(ALL_AT_ONCE)
         helm = partial(release.cluster.tool, "helm", "--namespace", NAME)
         await helm("install", "second", str(CHART), f"--set=image.repository={REPOSITORY}")
-        with pytest.raises(CommandFailed, match="pre-delete"):
+        with pytest.raises(CommandFailed, match="second-uninstall not ready"):
             await helm("uninstall", "second", "--timeout=45s")
         hosts = await release.kubectl(
             "get",
