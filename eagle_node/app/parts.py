@@ -247,7 +247,12 @@ class Parts:
         self.authorizations = self._new_authorizations(via_seeder, self.metrics)
         self.nearest_zones = await self.open(
             NearestZones(
-                self.own, self.seeder_client, self.forwarding, self.upstreams, self._known_size
+                self.own,
+                self.seeder_client,
+                self.forwarding,
+                self.upstreams,
+                self._known_size,
+                lambda: self.downloads.running(),
             )
         )
         self.tracker = await self.open(

@@ -5,6 +5,9 @@
 A probe times a small range of a blob that a client wants, with that client's credentials. So it
 finds a thin line as well as a long one. One tracker decides for each origin and remembers the
 result, so all nodes agree. No download fails by this, and only the first ones wait for it.
+
+Later measurements run beside downloads, which fill the line of the **incumbent**, the nearest zone
+so far. Its probe gets only a share of that line, so its seeders also time their downloads.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Mapping, Set
+from collections.abc import AsyncGenerator, Callable, Iterable, Set
 from contextlib import aclosing, suppress
 from typing import Self
 
@@ -23,12 +26,20 @@ from eagle_node.common.errors import Denied, EagleError, Unavailable
 from eagle_node.common.net import Address
 from eagle_node.common.tasks import Clock, TaskSet, monotonic
 from eagle_node.common.values import BoundedDict, Digest
+from eagle_node.download.download import Download
 from eagle_node.download.own_node import MAX_ORIGINS, OwnNode
 from eagle_node.download.resuming_stream import ResumingStream
 from eagle_node.download.zones import Zones
 from eagle_node.peer.client import SeederClient
 from eagle_node.peer.health import SILENCE_S
-from eagle_node.peer.protocol import BlobName, NearestZone, NearestZoneCall, ProbeCall, Timing
+from eagle_node.peer.protocol import (
+    BlobName,
+    Heartbeat,
+    NearestZone,
+    NearestZoneCall,
+    ProbeCall,
+    Timing,
+)
 from eagle_node.peer.server import Caller, Replies
 from eagle_node.registry.credentials import CredentialForwarding, Credentials
 from eagle_node.registry.names import BlobRef
@@ -48,6 +59,8 @@ MEASURE_AGAIN_S = 3600.0
 """The greatest age at which a result is replaced, though the same nodes would probe."""
 _SAMPLES = 3
 """Timed ranges of one probe. The best one counts, because a host may be busy for a moment."""
+_PASSIVE_S = 0.25
+"""A passive probe counts bytes for so long at a time. That is several batches of a download."""
 _PROBE_S = 10.0
 """A zone that needs longer cannot be the nearest."""
 _PATIENCE = 10
@@ -63,10 +76,11 @@ class Race:
     """The timings of one measurement. No I/O."""
 
     def __init__(self, now: float, incumbent: str | None) -> None:
-        self._incumbent = incumbent
+        self.incumbent = incumbent
         self.seconds: dict[str, float] = {}
         """The best timing of each zone."""
         self.is_provisional = False
+        self._download_rates: dict[Address, float] = {}
         self._deadline = now + _PROBE_S
         self._incumbent_deadline = now + _PROBE_S
 
@@ -74,9 +88,10 @@ class Race:
     def deadline(self) -> float:
         """Zones that have sent no timing by then have lost.
 
-        The incumbent gets longer, so that it does not lose by its distance from the tracker.
+        The incumbent gets longer while it is behind, so that it loses neither by its distance from
+        the tracker nor by one bad timing.
         """
-        if self._incumbent is None or self._incumbent in self.seconds:
+        if self.incumbent in (None, self._leader()):
             return self._deadline
         return self._incumbent_deadline
 
@@ -87,15 +102,25 @@ class Race:
         self._deadline = min(self._deadline, now + min(_PATIENCE * timing.seconds, WAIT_S / 2))
         self._incumbent_deadline = min(self._incumbent_deadline, now + WAIT_S / 2)
 
+    def add_passive(self, now: float, seeder: Address, timing: Timing) -> None:
+        """A seeder of the incumbent has timed its downloads. All its seeders share one line."""
+        assert self.incumbent is not None
+        if timing.seconds and timing.size:
+            self._download_rates[seeder] = timing.size / timing.seconds
+            seconds = SAMPLE_SIZE / sum(self._download_rates.values())
+            self.add(now, self.incumbent, Timing(seconds=seconds, size=SAMPLE_SIZE))
+
     def result(self) -> NearestZone | None:
         """None if no zone has got the range."""
-
-        def rank(zone: str) -> float:
-            return self.seconds[zone] / (_ADVANTAGE if zone == self._incumbent else 1)
-
-        if not self.seconds:
+        if (zone := self._leader()) is None:
             return None
-        return NearestZone(zone=min(self.seconds, key=rank), is_provisional=self.is_provisional)
+        return NearestZone(zone=zone, is_provisional=self.is_provisional)
+
+    def _leader(self) -> str | None:
+        def rank(zone: str) -> float:
+            return self.seconds[zone] / (_ADVANTAGE if zone == self.incumbent else 1)
+
+        return min(self.seconds, key=rank, default=None)
 
     def ttl_s(self, former_ttl_s: float, new_zones: Set[str] = frozenset()) -> float:
         """The age at which the result is measured again.
@@ -103,7 +128,7 @@ class Race:
         An incumbent without a timing may be back soon. So may the ``new_zones``, which this tracker
         has not probed before. They are probed with exponential back-off.
         """
-        expected = new_zones if self._incumbent is None else {*new_zones, self._incumbent}
+        expected = new_zones if self.incumbent is None else {*new_zones, self.incumbent}
         if not self.is_provisional and expected - self.seconds.keys():
             return ASK_AGAIN_S
         return min(2 * former_ttl_s, MEASURE_AGAIN_S)
@@ -155,7 +180,8 @@ class _Measured:
 class NearestZones:
     """Keeps `OwnNode.nearest_zones` up to date, and answers the calls; an async context manager.
 
-    ``size_of`` tells the size of a blob, if it is known without a request.
+    ``size_of`` tells the size of a blob, if it is known without a request. ``downloads`` returns
+    those that run on this node.
     """
 
     def __init__(
@@ -165,6 +191,7 @@ class NearestZones:
         forwarding: CredentialForwarding,
         upstreams: Upstreams,
         size_of: Callable[[BlobRef, Credentials], int | None],
+        downloads: Callable[[], Iterable[Download]],
         clock: Clock = monotonic,
     ) -> None:
         self._own = own
@@ -172,6 +199,7 @@ class NearestZones:
         self._forwarding = forwarding
         self._upstreams = upstreams
         self._size_of = size_of
+        self._downloads = downloads
         self._clock = clock
         self._tasks = TaskSet()
         self._asked = BoundedDict[str, _Asked](MAX_ORIGINS)
@@ -225,7 +253,7 @@ class NearestZones:
     async def _ask(self, asked: _Asked, sample: _Sample) -> None:
         origin = sample.blob.registry
         try:
-            answer = await self._ask_trackers(sample)
+            answer = await self._ask_trackers(sample, asked.answer)
         except EagleError as error:
             log.debug("%s: its nearest zone is not known: %s", origin, error)
             if not isinstance(error, Denied):  # a refusal is about one blob or client
@@ -238,15 +266,18 @@ class NearestZones:
         asked.digest = sample.blob.digest
         asked.answered_at = self._clock()
 
-    async def _ask_trackers(self, sample: _Sample) -> NearestZone:
+    async def _ask_trackers(self, sample: _Sample, known: NearestZone | None) -> NearestZone:
         failure: EagleError = Unavailable("no tracker has answered")
-        call = NearestZoneCall(blob=BlobName.of(sample.blob), is_small=sample.is_small)
+        call = NearestZoneCall(
+            blob=BlobName.of(sample.blob), is_small=sample.is_small, incumbent=_incumbent(known)
+        )
         trackers = self._client.health.live_first(self._own.trackers_for(sample.blob.registry))
         for tracker in trackers[:_MAX_TRACKERS]:
             credentials = await self._credentials_for(tracker, sample)
             try:
                 if tracker == self._own.address:
-                    return await self._decide(_Sample(sample.blob, credentials, sample.is_small))
+                    forwarded = _Sample(sample.blob, credentials, sample.is_small)
+                    return await self._decide(forwarded, call.incumbent)
                 return await self._client.nearest_zone(tracker, call, credentials)
             except Unavailable as error:
                 failure = error
@@ -263,14 +294,18 @@ class NearestZones:
 
     async def answer(self, call: NearestZoneCall, caller: Caller) -> Replies:
         """Raises the origin's `Denied`, or `Unavailable` if no zone has got the blob."""
-        yield await self._decide(_Sample(caller.blob(call.blob), caller.credentials, call.is_small))
+        sample = _Sample(caller.blob(call.blob), caller.credentials, call.is_small)
+        yield await self._decide(sample, call.incumbent)
 
-    async def _decide(self, sample: _Sample) -> NearestZone:
+    async def _decide(self, sample: _Sample, incumbent: str | None) -> NearestZone:
+        """A new tracker takes the ``incumbent`` from its caller, as an outdated result."""
         origin = sample.blob.registry
         measured = self._measured[origin] = self._measured.get(origin) or _Measured()
         async with measured.lock:
             if (zones := self._own.zones()) is None:
                 raise Unavailable("it knows only one zone")
+            if measured.result is None and incumbent is not None:
+                measured.result = NearestZone(zone=incumbent)
             probers = zones.probers(origin)
             known = measured.result if measured.result and measured.result.zone in probers else None
             is_outdated = self._clock() - measured.at >= measured.ttl_s
@@ -292,14 +327,13 @@ class NearestZones:
         known: NearestZone | None,
     ) -> NearestZone | None:
         """The new result, or else the ``known`` one. Raises `Denied` if all zones are refused."""
-        incumbent = known.zone if known and not known.is_provisional else None
-        race = Race(self._clock(), incumbent)
+        race = Race(self._clock(), _incumbent(known))
         probers = zones.probers(sample.blob.registry)
-        await self._run(race, sample, probers)
+        await self._run(race, sample, zones)
         if (result := race.result()) is None:
             measured.failed_at = self._clock()
             return known
-        if result.is_provisional and incumbent is not None:
+        if result.is_provisional and race.incumbent is not None:
             return known
         timings = (f"{1000 * each:.0f} ms in zone {zone!r}" for zone, each in race.seconds.items())
         log.info("%s: a probe took %s", sample.blob.registry, ", ".join(timings))
@@ -312,15 +346,18 @@ class NearestZones:
             measured.zones = probers.keys()
         return result
 
-    async def _run(self, race: Race, sample: _Sample, probers: Mapping[str, Address]) -> None:
+    async def _run(self, race: Race, sample: _Sample, zones: Zones) -> None:
         """Probe in all zones at once. The slow probes are ended, so they use little of a line."""
         refusals: list[Denied] = []
 
-        async def probe(zone: str, node: Address) -> None:
+        async def probe(zone: str, node: Address, *, is_passive: bool = False) -> None:
             try:
-                async with aclosing(self._timings_of(node, sample)) as timings:
+                async with aclosing(self._timings_of(node, sample, is_passive)) as timings:
                     async for timing in timings:
-                        race.add(self._clock(), zone, timing)
+                        if is_passive:
+                            race.add_passive(self._clock(), node, timing)
+                        else:
+                            race.add(self._clock(), zone, timing)
                         if not limit.expired():
                             limit.reschedule(loop.time() + race.deadline - self._clock())
             except EagleError as error:
@@ -331,17 +368,27 @@ class NearestZones:
         loop = asyncio.get_running_loop()
         with suppress(TimeoutError):
             async with asyncio.timeout(_PROBE_S) as limit, asyncio.TaskGroup() as probes:
-                for zone, node in probers.items():
-                    probes.create_task(probe(zone, node))
+                probers = zones.probers(sample.blob.registry)
+                active = [probes.create_task(probe(*each)) for each in probers.items()]
+                if (zone := race.incumbent) is not None:
+                    passive = [
+                        probes.create_task(probe(zone, each, is_passive=True))
+                        for each in zones.seeders[zone].order(sample.blob.registry)
+                    ]
+                    await asyncio.wait(active)
+                    for each in passive:
+                        each.cancel()
         if refusals and not race.seconds:
             raise refusals[0]
 
-    async def _timings_of(self, node: Address, sample: _Sample) -> AsyncGenerator[Timing]:
+    async def _timings_of(
+        self, node: Address, sample: _Sample, is_passive: bool
+    ) -> AsyncGenerator[Timing]:
         credentials = await self._credentials_for(node, sample)
         if node == self._own.address:
-            replies = self._probe(sample.blob, credentials)
+            replies = self._probe(sample.blob, credentials, is_passive)
         else:
-            call = ProbeCall(blob=BlobName.of(sample.blob))
+            call = ProbeCall(blob=BlobName.of(sample.blob), is_passive=is_passive)
             replies = self._client.stream(node, call, credentials)
         async with aclosing(replies):
             async for reply in replies:
@@ -352,9 +399,27 @@ class NearestZones:
 
     def probe(self, call: ProbeCall, caller: Caller) -> Replies:
         """Time ranges of a blob, and keep none of it. Raises the origin's errors."""
-        return self._probe(caller.blob(call.blob), caller.credentials)
+        return self._probe(caller.blob(call.blob), caller.credentials, call.is_passive)
 
-    async def _probe(self, blob: BlobRef, credentials: Credentials) -> Replies:
+    def _probe(self, blob: BlobRef, credentials: Credentials, is_passive: bool) -> Replies:
+        if is_passive:
+            return self._time_downloads(blob.registry)
+        return self._time_ranges(blob, credentials)
+
+    async def _time_downloads(self, origin: str) -> Replies:
+        """The time in which the running downloads together get `SAMPLE_SIZE` from ``origin``."""
+        for _ in range(int(_PROBE_S / _PASSIVE_S)):
+            traces = [e.trace for e in self._downloads() if e.request.blob.registry == origin]
+            before = sum(each.origin_bytes for each in traces)
+            began_at = monotonic()
+            await asyncio.sleep(_PASSIVE_S)
+            rate = (sum(each.origin_bytes for each in traces) - before) / (monotonic() - began_at)
+            if rate * _PROBE_S >= SAMPLE_SIZE:
+                yield Timing(seconds=SAMPLE_SIZE / rate, size=SAMPLE_SIZE)
+            else:
+                yield Heartbeat()
+
+    async def _time_ranges(self, blob: BlobRef, credentials: Credentials) -> Replies:
         """The first request is not timed: it may need a connection and a token."""
         source = self._upstreams.source(blob, credentials)
         size = min(SAMPLE_SIZE, await _read(blob, source, 1))
@@ -362,6 +427,10 @@ class NearestZones:
             stopwatch = clock.Stopwatch()
             await _read(blob, source, size)
             yield Timing(seconds=max(0.0, stopwatch.elapsed_s), size=size)
+
+
+def _incumbent(known: NearestZone | None) -> str | None:
+    return None if known is None or known.is_provisional else known.zone
 
 
 def _prober_states(zones: Zones, origin: str) -> set[tuple[Address, bool]]:

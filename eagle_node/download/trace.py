@@ -46,7 +46,7 @@ class _Receiving(Struct, frozen=True):
 
 
 class Trace:
-    """The sources of a download write it, and `rollouts` reads it. It decides nothing.
+    """The sources of a download write it, and `rollouts` and probes read it. It decides nothing.
 
     It holds no file, so it may be kept after the download.
     """
@@ -83,6 +83,11 @@ class Trace:
         """The origin has sent ``count`` bytes since that time. Any thread may call it."""
         with self._counting:
             self.origin = SourceUse(count, since, monotonic()).plus(self.origin)
+
+    @property
+    def origin_bytes(self) -> int:
+        """What the origin has sent so far."""
+        return 0 if self.origin is None else self.origin.bytes
 
     @contextmanager
     def receiving(self, parent: PeerAddress, transfer: Transfer, stripe: int) -> Iterator[None]:

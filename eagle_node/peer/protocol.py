@@ -279,6 +279,8 @@ class NearestZoneCall(Call, frozen=True, kw_only=True):
     blob: BlobName
     is_small: bool = False
     """The blob is known to be too small to show the rate of a line."""
+    incumbent: Text | None = None
+    """The latest answer that the caller has got, unless it was provisional."""
 
 
 class ProbeCall(Call, frozen=True, kw_only=True):
@@ -286,6 +288,8 @@ class ProbeCall(Call, frozen=True, kw_only=True):
 
     PATH = "/v1/seeder/probe"
     blob: BlobName
+    is_passive: bool = False
+    """It is to time its running downloads from that origin instead. Release 0.3.0 ignores that."""
 
 
 class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

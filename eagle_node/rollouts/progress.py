@@ -117,7 +117,7 @@ class _Blob:
             self.size = download.file.size
             self.have_bytes = download.file.window.seen().total
             self.received = download.file.received
-        self.origin_rate.add(now, self.trace.origin.bytes if self.trace.origin else 0)
+        self.origin_rate.add(now, self.trace.origin_bytes)
         finished = download.finished
         if finished.done() and not finished.cancelled() and finished.exception():
             self.error = str(finished.exception())
@@ -411,7 +411,7 @@ def _origin_report(blob: _Blob, now: float) -> OriginReport:
         blob=short_digest(blob.digest),
         number=blob.number,
         size=blob.size,
-        bytes=blob.trace.origin.bytes if blob.trace.origin else 0,
+        bytes=blob.trace.origin_bytes,
         rate=int(blob.origin_rate) if blob.ended_at is None else 0,
         age_s=round(max(0.0, now - blob.trace.started_at), 2),
     )

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from eagle_node.common.tasks import background
 from tests.bench.installed import READER, first_node, joining, until_elected
 from tests.support import KIB, MIB, http
 from tests.support.images import Image, push, random_image
@@ -126,6 +127,26 @@ async def test_an_origin_is_measured_again_for_a_new_zone_and_not_for_a_new_host
         assert 0 < await probed_for("nameless") <= 3 * PROBE_SIZE
 
 
+async def test_the_nearest_zone_stays_while_its_own_downloads_fill_its_line(tmp_path: Path) -> None:
+    """A probe gets little of a full line. A new zone causes the measurement."""
+    hosts = {"o": ["origin"], "a": ["a1", "a2"], "b": ["b1", "c1"]}
+    async with zones(tmp_path, hosts) as here:
+        nodes = await start(here, ["a1", "b1"], ["a2"])
+        await until_measured(here, nodes)
+        await here.net.shape("zone:a", 3 * LINE // 2)
+        new = await here.node("c1", *joining(nodes[0]), "--zone=c")
+        await until_elected([*nodes, new])
+        (layer,) = (await pushed(here, "other", [300 * KIB])).layers
+        image = await pushed(here, "image", [1200 * KIB] * 12)
+
+        async with background(pull_image(nodes[0], image), name="pull") as pull:
+            await until_value(here.net.traffic, lambda now: now["zone:a"].received > 3 * MIB)
+            await pull_blob(new, layer.digest)
+            await new.until_logged("fetch from it")
+            assert not pull.done()
+        assert "the seeders of zone 'a' fetch from it" in new.log()
+
+
 async def test_an_origin_is_measured_again_when_the_nearest_zone_has_lost_it(
     tmp_path: Path,
 ) -> None:
@@ -174,6 +195,32 @@ async def test_the_nearest_zone_is_back_within_minutes_after_it_has_missed_a_mea
             await asyncio.sleep(10)  # only pulls cause a measurement
             await pull_blob(new, later.pop().digest)
         assert line in new.log()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_new_trackers_keep_the_nearest_zone_if_another_is_only_a_little_faster(
+    tmp_path: Path,
+) -> None:
+    """The reader tells them the zone when it asks again, after a minute."""
+    async with zones(tmp_path, {"o": ["origin"], "a": ["a1", "a2"], "b": ["b1"]}) as here:
+        *trackers, reader = await start(here, ["a1", "b1"], ["a2"], reader="a2")
+        await until_measured(here, [*trackers, reader])
+        await here.net.shape("zone:a", 3 * LINE // 4)
+        for each in trackers:
+            await each.restart()
+            await until_elected([*trackers, reader])
+
+        def measurements() -> int:
+            return sum(each.log().count("a probe took") for each in trackers)
+
+        before = measurements()
+        layers = list((await pushed(here, "image", [300 * KIB] * 16)).layers)
+        while measurements() == before:
+            await asyncio.sleep(10)  # only pulls cause a measurement
+            await pull_blob(reader, layers.pop().digest)
+        await pull_blob(trackers[0], layers.pop().digest)
+        assert not [each for each in (*trackers, reader) if "zone 'b' fetch" in each.log()]
 
 
 async def test_the_later_readers_of_a_range_share_it_after_the_first_has_gone(

@@ -144,6 +144,18 @@ def test_the_incumbent_does_not_lose_by_its_distance_from_the_tracker() -> None:
     assert race.result() == NearestZone(zone="far")
 
 
+def test_the_downloads_of_all_its_seeders_together_count_for_the_incumbent() -> None:
+    race = Race(0.0, "busy")
+    race.add(0.1, "idle", Timing(seconds=0.01, size=SAMPLE_SIZE))
+    race.add(0.2, "busy", Timing(seconds=0.2, size=SAMPLE_SIZE))
+    for seeder in (0, 0, 1):
+        race.add_passive(0.3, MEMBERS[seeder].address, Timing(seconds=0.05, size=SAMPLE_SIZE))
+    assert race.result() == NearestZone(zone="idle")
+    assert race.deadline == pytest.approx(1.1), "the incumbent may still catch up"
+    race.add_passive(0.4, MEMBERS[2].address, Timing(seconds=0.05, size=SAMPLE_SIZE))
+    assert race.result() == NearestZone(zone="busy")
+
+
 def test_after_the_incumbent_has_missed_a_race_the_next_ones_back_off() -> None:
     ttls_s = [MEASURE_AGAIN_S]
     for incumbent in (None, "a", *["b"] * 7):
