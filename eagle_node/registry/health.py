@@ -59,6 +59,13 @@ class _Failure(Struct, frozen=True):
     last_at: float
 
 
+class _Limit(Struct, frozen=True):
+    """A rate limit. It lasts though requests of other logins and quotas succeed."""
+
+    error: EagleError
+    began_at: float
+
+
 class RegistryHealth:
     """Records the result of each registry request.
 
@@ -68,8 +75,8 @@ class RegistryHealth:
 
     def __init__(self, clock: Clock = monotonic) -> None:
         self._clock = clock
-        self._limits = ExpiringDict[tuple[str, bytes], EagleError](_MAX_LIMITS, clock=clock)
-        """The error of each current rate limit, by `_key`."""
+        self._limits = ExpiringDict[tuple[str, bytes], _Limit](_MAX_LIMITS, clock=clock)
+        """The current rate limits, by `_key`."""
         self._failing = ExpiringDict[str, _Failure](_MAX_REGISTRIES, FORGET_S, clock=clock)
         self._unusable = ExpiringDict[str, _Failure](_MAX_REGISTRIES, FORGET_S, clock=clock)
         self._silent = ExpiringDict[str, bool](_MAX_REGISTRIES, RECENT_S, clock=clock)
@@ -82,8 +89,9 @@ class RegistryHealth:
     def admit(self, registry: str, credentials: Credentials, quota: str = "") -> None:
         """Raise `Denied` or `Unavailable` during a rate limit."""
         key = _key(registry, credentials, quota)
-        if (error := self._limits.get(key)) is None:
+        if (limit := self._limits.get(key)) is None:
             return
+        error = limit.error
         left = math.ceil(self._limits.left_s(key))
         message = f"{error}; next attempt in {left} s"
         if isinstance(error, Denied):
@@ -98,7 +106,7 @@ class RegistryHealth:
             self._failing.pop(registry, None)
 
     def is_failing(self, registry: str) -> bool:
-        """Whether the registry is among the `failures`."""
+        """Whether a request to the registry has failed, and none has succeeded since."""
         return registry in self._failing
 
     def heard_at(self, registry: str) -> float:
@@ -218,8 +226,12 @@ class RegistryHealth:
         return self._current(self._unusable)
 
     def failures(self) -> list[RegistryFailure]:
-        """The current failures, for the status."""
-        return self._current(self._failing)
+        """The current failures and rate limits, for the status."""
+        limited = {
+            registry: _Failure(str(limit.error), limit.began_at, limit.began_at)
+            for (registry, _), limit in self._limits.items()
+        }
+        return self._current(limited | dict(self._failing.items()))[-_MAX_REGISTRIES:]
 
     def _current(self, failures: Mapping[str, _Failure]) -> list[RegistryFailure]:
         now = self._clock()
@@ -250,7 +262,7 @@ class RegistryHealth:
         if not wait_s:
             return
         ttl_s = min(wait_s, MAX_WAIT_S)
-        self._limits.set(key, error, ttl_s=ttl_s)
+        self._limits.set(key, _Limit(error, self._clock()), ttl_s=ttl_s)
         registry, _ = key
         if failure := self._failing.get(registry):  # blocked requests do not renew it
             self._failing.set(registry, failure, ttl_s=max(ttl_s, FORGET_S))

@@ -179,7 +179,9 @@ def test_a_rate_limit_is_reported_for_as_long_as_it_blocks(health: Health) -> No
     assert health.failures() == []
 
 
-def test_a_503_blocks_requests_and_is_reported_until_the_failure_ends(health: Health) -> None:
+def test_a_503_blocks_requests_and_is_reported_while_another_login_gets_answers(
+    health: Health,
+) -> None:
     health.refuse()
     health.now += 10
     health.answered(NAME, ALICE, 503, {"Retry-After": "20"})
@@ -188,6 +190,10 @@ def test_a_503_blocks_requests_and_is_reported_until_the_failure_ends(health: He
     with pytest.raises(Unavailable, match="answered 503"):
         health.admit(NAME, ALICE)
     health.answered(NAME, BOB, 401, {})
+    health.now += 5
+    assert not health.is_failing(NAME)
+    assert health.failures() == [RegistryFailure(NAME, "registry r.test answered 503", 5.0, 15.0)]
+    health.now += 15
     assert health.failures() == []
 
 
