@@ -179,10 +179,13 @@ class VirtualIp:
         await self._stack.aclose()
 
     async def choose_again(self) -> None:
-        """Find the interface after the host's address has changed. Call it while it is released."""
+        """Find the interface after the host's address has changed. Call it while it is released.
+
+        If none fits, `follow` keeps looking.
+        """
         try:
             self._interface = await find_interface(self._vip)
-        except StartError as error:
+        except (StartError, OSError) as error:
             self._unfit = str(error)
         else:
             self._unfit = ""
@@ -213,6 +216,9 @@ class VirtualIp:
 
     async def follow(self, store: LeaseStore, may_hold: Callable[[], bool] = lambda: True) -> None:
         """Hold the address while this node holds its lease and ``may_hold()``, until cancelled."""
+        while self._unfit:
+            await asyncio.sleep(_RETRY_S)
+            await self.choose_again()
         while True:
             pause_s = _RENEW_S
             if (lease := store.held().get(VIP)) is not None and may_hold():

@@ -197,7 +197,6 @@ async def test_no_obstacle_to_a_new_address_ends_a_node(tmp_path: Path, obstacle
         if obstacle == "virtual IP":
             await node.until_status(lambda status: "in its network" in str(problems(status)))
             await here.net["a"].ip(
-                "address flush dev eth0",
                 "link add eth1 type veth peer name port",
                 "link set port up",
                 "link set eth1 up",
