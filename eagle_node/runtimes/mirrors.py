@@ -236,6 +236,11 @@ def uninstall(files: HostFiles, runtimes: Iterable[Runtime], backup: Backup) -> 
             after = _without_mirror(files, path, current, backup)
             plan.changes.append(Change(path, owner, current, after, after))
         elif path in backup:
+            if link := files.dangling_link(path):  # its volume may come back, with the mirror
+                raise MirrorError(
+                    f"{path} cannot be restored: the symbolic link {link} leads nowhere; mount or "
+                    "restore its target, or remove the link, and run this again"
+                )
             plan.notes.append(f"{path} no longer exists: nothing to restore")
     plan.notes.extend(containerd.unread_files(files, plan.changes))
     if any(map(docker.changes_proxy, plan.needed)):

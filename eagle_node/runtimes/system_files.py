@@ -383,6 +383,15 @@ class HostFiles:
                     found.append(Daemon(int(process.name), arguments[1:-1]))
         return found
 
+    def dangling_link(self, path: str) -> str | None:
+        """``path`` or its directory, if that is a symbolic link to nothing."""
+        for each in (path, *map(str, Path(path).parents)):
+            directory, name = posixpath.split(each)
+            is_link = (self.resolve(directory) / name).is_symlink()
+            if name and is_link and not os.path.lexists(self.resolve(each)):
+                return each
+        return None
+
     def root_joined(self, path: str) -> Path:
         """Where ``path`` is on this machine, before symbolic links are followed."""
         return self.root / path.lstrip("/")

@@ -70,6 +70,25 @@ def test_bytes_modes_owners_and_links_are_kept(tmp_path: Path) -> None:
     assert tree(tmp_path) == before
 
 
+@pytest.mark.parametrize(
+    ("link", "target"), [(DAEMON, "/srv/docker/daemon.json"), ("etc/docker", "../srv/docker")]
+)
+def test_uninstall_keeps_the_backup_of_a_file_whose_volume_is_away(
+    tmp_path: Path, link: str, target: str
+) -> None:
+    volume = write(tmp_path, "srv/docker/daemon.json", '{"debug":true}').parent
+    (tmp_path / link).parent.mkdir(parents=True)
+    (tmp_path / link).symlink_to(target)
+    before = tree(tmp_path)
+    installed(tmp_path)
+    away = volume.rename(tmp_path / "away")
+    with pytest.raises(MirrorError, match=f"link /{link} leads nowhere"):
+        uninstalled(tmp_path)
+    away.rename(volume)
+    uninstalled(tmp_path)
+    assert tree(tmp_path) == before
+
+
 def test_registries_of_an_earlier_install_stay_with_the_new_address(tmp_path: Path) -> None:
     write(tmp_path, DAEMON, '{"registry-mirrors": ["https://x"]}')
     before = tree(tmp_path)
