@@ -89,7 +89,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
             await self.catalog.remove(each)
         log.info("import %s: it is removed", name)
         text = "removed"
-        if failed := await self.exchange.tell_all():
+        if failed := await self._publish(f"the removal of {name}"):
             text += f"; {format_names([each.name for each in failed])} will learn that later"
         return schema.ImageAction(image=name, action="remove", text=text)
 
@@ -110,10 +110,22 @@ class ImportService(Struct, frozen=True, kw_only=True):
                 imports = await self._add(contents, count, body)
         except (asyncio.IncompleteReadError, ClientPayloadError, ConnectionError) as error:
             raise UsageError("the upload has ended early; nothing was imported") from error
-        unaware = [each.name for each in await self.exchange.tell_all()]
+        unaware = [each.name for each in await self._publish("the import")]
         unaware += [f"{name} (after its upgrade)" for name in self.outdated_nodes()]
         rows = [await self._replicated(each) for each in imports]
         return schema.Imports(imports=tuple(rows), unaware=tuple(unaware))
+
+    async def _publish(self, change: str) -> list[Node]:
+        """Tell all members of a change. Returns those that do not know it yet.
+
+        Raises `ApiError` if it is neither on this node's disk nor on another node.
+        """
+        unaware = await self.exchange.tell_all()
+        if self.catalog.problem and set(self.replicas.finder.members.others()) <= set(unaware):
+            text = f"{change} is not stored, and ends with a restart: {self.catalog.problem}"
+            remedy = "make room on the disk, or repair it; the node keeps trying"
+            raise ApiError(f"{text}; {remedy}", status=409)
+        return unaware
 
     async def _add(
         self, contents: Mapping[str, Content], count: int, body: StreamReader

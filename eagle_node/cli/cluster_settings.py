@@ -37,7 +37,7 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
     """Change the cluster's settings through this host's copy; returns whether they differ.
 
     If the node runs as a member, it waits until the cluster has them. Raises `Unavailable` if that
-    fails, and `UsageError` if the copy cannot be written.
+    fails, and `UsageError` if the copy cannot be written, or this host is removed meanwhile.
 
     Of several changes at once, one succeeds in each round. The others are made again on top of it,
     so ``change`` must be idempotent.
@@ -52,6 +52,7 @@ async def change_shared(loaded: Config, change: Callable[[SharedSettings], Share
         )
     has_changed = False
     while (new := change(old)) != old:
+        require_member(loaded)
         has_changed = True
         try:
             write_settings(data_dir, new)

@@ -148,7 +148,7 @@ def rotate(arguments: argparse.Namespace) -> Exit:
         print(f"Interrupted: the nodes may still accept the former key. {_WAIT}", file=sys.stderr)
         return Exit.INTERRUPTED
     rotation.report(as_json=arguments.json)
-    return Exit.OK if rotation.is_finished else Exit.FAILURE
+    return Exit.OK if rotation.is_finished and not rotation.removal_error else Exit.FAILURE
 
 
 class _Rotation:
@@ -187,6 +187,8 @@ class _Rotation:
         self._has_begun = False
         self._is_in_use = False
         self.is_finished = False
+        self.removal_error = ""
+        """Why the cluster's settings do not name the removed hosts."""
 
     async def run(self) -> None:
         """Take the steps. Raises `Unavailable` or `UsageError` if nothing has been changed."""
@@ -242,13 +244,23 @@ class _Rotation:
         return False
 
     async def _dismiss(self) -> None:
-        """Let the excluded nodes hand their roles over while their key still counts."""
-        node_ids = [each.id for each in self._removed]
+        """Let the excluded nodes hand their roles over while their key still counts.
+
+        The new key excludes them in any case. Raises `UsageError` if another command has removed
+        this host.
+        """
+        node_ids = {each.id for each in self._removed}
         if not (node_ids and self._config.in_cluster):
             return
-        with suppress(EagleError, TimeoutError):  # the new key excludes them in any case
+        try:
             async with asyncio.timeout(_DISMISS_S):
-                await record_removal(self._config, node_ids)
+                await record_removal(self._config, sorted(node_ids))
+        except (EagleError, TimeoutError) as error:
+            require_member(self._config)
+            if not node_ids.issubset(read_settings(self._config.data_dir).removed):
+                self.removal_error = str(error) or "this host's node has not got its settings"
+            return  # the node passes its copy of the settings on when it can
+        with suppress(EagleError, TimeoutError):
             async with asyncio.timeout(_LEAVE_S), own_client(self._config) as api:
                 while True:
                     members = (await api.members()).members
@@ -320,6 +332,7 @@ class _Rotation:
             ]
             nodes = {"sent_to": sent_to, "followed": followed, "not_followed": stragglers}
             print_json(head | nodes | {"kept": self._kept})
+            self._report_removal_error()
             return
         stragglers = [each for each in stragglers if each.reason != _EXCLUDED]
         for each in stragglers:
@@ -342,7 +355,9 @@ class _Rotation:
                     "accepted there. Run this again when all nodes answer."
                 )
             for node in self._removed:
-                print(f"{_described(node)} is removed; there, run: eagle-node uninstall")
+                state = "has no valid key now" if self.removal_error else "is removed"
+                print(f"{_described(node)} {state}; there, run: eagle-node uninstall")
+            self._report_removal_error()
             print(_FORGOTTEN)
             _print_kept(self._kept)
         elif self._is_in_use:
@@ -352,6 +367,15 @@ class _Rotation:
             print(_FORGOTTEN)
         else:
             print(f"Nothing has changed: key {key_id} is still in use. {again}")
+
+    def _report_removal_error(self) -> None:
+        if self.removal_error:
+            ids = " ".join(each.id[:8] for each in self._removed)
+            print(
+                f"The cluster has not recorded the removal: {self.removal_error}. Until it has, "
+                f"the next rotation fails. Run again: eagle-node remove {ids}",
+                file=sys.stderr,
+            )
 
 
 def _names(node: KeyHolder) -> set[str]:

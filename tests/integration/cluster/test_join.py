@@ -22,10 +22,11 @@ import pytest
 
 from eagle_node.api.client import ApiClient, ApiRefused
 from eagle_node.api.schema import SHARED_SETTINGS
+from eagle_node.cli.cluster_settings import change_shared
 from eagle_node.cli.config_files import SET_FILE, ConfigFiles
 from eagle_node.cli.rotate import record_removal
 from eagle_node.cluster.raft.timing import RaftTiming
-from eagle_node.common.errors import Unavailable
+from eagle_node.common.errors import Unavailable, UsageError
 from eagle_node.common.files import partial_file
 from eagle_node.common.listener import Preface
 from eagle_node.common.net import parse_address
@@ -795,6 +796,45 @@ async def test_a_host_whose_members_do_not_answer_is_not_the_last_one(hosts: Hos
     left_by_a_kill = write(partial_file(hosts.key_file("a")), "a key")
     assert "the cluster is not told" in await hosts.run("a", "uninstall")
     assert not left_by_a_kill.exists()
+
+
+async def test_a_removal_that_is_not_recorded_fails_and_can_be_repeated(hosts: Hosts) -> None:
+    """The settings cannot be written, as on a full disk. The key is replaced all the same."""
+    first, _, removed = await hosts.cluster("a", "b", "c")
+    node_id = (await removed.status())["node"]["id"]
+    partial_file(first.directory / "data" / FILE_NAME).mkdir()
+    with pytest.raises(CommandFailed, match=f"Run again: eagle-node remove {node_id[:8]}"):
+        await hosts.run("a", "remove", "c")
+    assert hosts.keys("a") == hosts.keys("b") != hosts.keys("c")
+    assert "is removed" in await hosts.run("b", "remove", node_id[:8])
+    assert (await hosts.rotate("b"))["finished"]
+
+
+async def test_a_host_that_is_removed_during_a_change_of_settings_does_not_make_it(
+    hosts: Hosts,
+) -> None:
+    """The command has passed its own check, and waits for the cluster's settings."""
+    _, removed = await hosts.cluster("a", "b")
+    config = ConfigFiles(str(hosts.config("b"))).load()
+    await hosts.run("a", "remove", "b")
+    await removed.until_status(lambda status: "was removed" in str(status["problems"]))
+    with pytest.raises(UsageError, match="this host was removed"):
+        await change_shared(config, lambda old: old.changed(options={"cache-size": "3GB"}))
+    assert not read_settings(config.data_dir).options
+
+
+async def test_a_change_of_imports_that_no_disk_has_is_an_error(hosts: Hosts) -> None:
+    """The catalog cannot be written. It is enough if another member has the change."""
+    node, other = await hosts.cluster("a", "b")
+    for name in ("one", "two"):
+        await import_model(node, f"hf://acme/{name}")
+    partial_file(node.directory / "data" / "catalog" / "entries.json").mkdir()
+    await command(node, "images", "hf://acme/one", "--remove")
+    await other.kill()
+    with pytest.raises(CommandFailed, match=r"removal of \S+ is not stored"):
+        await command(node, "images", "hf://acme/two", "--remove")
+    with pytest.raises(CommandFailed, match="the import is not stored"):
+        await import_model(node, "hf://acme/three")
 
 
 async def test_an_import_that_another_one_replaces_says_so(hosts: Hosts, tmp_path: Path) -> None:
