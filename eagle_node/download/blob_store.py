@@ -66,7 +66,7 @@ class BlobStore:
         self._retried: set[Digest] = set()
         """Those that have had their one automatic retry. A store may never take a blob."""
         self._wrong: set[Digest] = set()
-        """Blobs whose wrong bytes are still in the store. Lookups skip them."""
+        """See `has_sent_wrong_bytes`."""
         cache.space.on_drop.append(self._forget_failure)
 
     async def aclose(self) -> None:
@@ -86,9 +86,9 @@ class BlobStore:
             )
             yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
         if self._wrong:
-            text = f"the blob store holds wrong bytes in {object_name(min(self._wrong))}"
-            remedy = "delete it, and restart the node"
-            yield warning("blob-store", text, f"{remedy}; that blob comes from the registry")
+            text = f"the blob store has sent wrong bytes in {object_name(min(self._wrong))}"
+            remedy = "the next pull replaces it; if this stays, delete it, and restart the node"
+            yield warning("blob-store", text, remedy)
 
     async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
         """Look for a blob that came from one of ``origins``, whose permission opens it.
@@ -115,7 +115,7 @@ class BlobStore:
             log.warning("the blob store cannot be asked for %s: %s", digest, error)
             return None
         self._is_silent = False
-        return info.size if is_permitted and digest not in self._wrong else None
+        return info.size if is_permitted else None
 
     def source(self, digest: Digest, size: int, *, is_last_resort: bool) -> ByteSource:
         """A blob that a lookup found. Unless it ``is_last_resort``, it raises `StoreIsLate`."""
@@ -145,20 +145,18 @@ class BlobStore:
     def _is_sending(self) -> bool:
         return clock.now() - self._chunk_at < _CHUNK_S
 
-    def delete_if_wrong(self, digest: Digest, finished: asyncio.Future[None]) -> None:
-        """Delete a blob whose download from the store has ended with a wrong digest."""
-        if not finished.cancelled() and isinstance(finished.exception(), DigestMismatch):
-            self._wrong.add(digest)
-            self._tasks.spawn(self._delete(digest), name="blob-store-delete")
+    def note_if_wrong(self, digest: Digest, finished: asyncio.Future[None]) -> None:
+        """Note a blob whose download from the store has ended with a wrong digest.
 
-    async def _delete(self, digest: Digest) -> None:
-        log.error("the blob store holds wrong bytes for %s; deleting them", digest)
-        try:
-            await self._storage.delete(object_name(digest))
-        except EagleError as error:
-            log.warning("cannot delete %s from the blob store: %s", digest, error)
-        else:
-            self._wrong.discard(digest)
+        The object is not deleted. One response may have been wrong, and it may be the last copy.
+        """
+        if not finished.cancelled() and isinstance(finished.exception(), DigestMismatch):
+            log.error("the blob store has sent wrong bytes for %s; they will be replaced", digest)
+            self._wrong.add(digest)
+
+    def has_sent_wrong_bytes(self, digest: Digest) -> bool:
+        """Whether a blob was wrong, and no verified copy has replaced it since."""
+        return digest in self._wrong
 
     async def _came_from(self, digest: Digest, origins: Sequence[Origin]) -> bool:
         if self._cache.origins.came_from(digest, origins):

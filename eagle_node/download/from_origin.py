@@ -517,13 +517,19 @@ class OriginSource:
     async def _from_blob_store(
         self, download: Download, store: BlobStore, size: int | None, *, is_last_resort: bool
     ) -> bool:
-        """False if the store has named no ``size``, or fails."""
+        """False if the store has named no ``size``, or fails.
+
+        An object that may be wrong is only the last resort.
+        """
         request = download.request
         if size is None:
             return False
         permission = await self._authorizations.check(request.blob, request.credentials)
-        delete_if_wrong = partial(store.delete_if_wrong, download.digest)
-        download.finished.add_done_callback(delete_if_wrong)
+        has_other_size = permission.size not in (None, size)
+        if (has_other_size or store.has_sent_wrong_bytes(download.digest)) and not is_last_resort:
+            return False
+        note_if_wrong = partial(store.note_if_wrong, download.digest)
+        download.finished.add_done_callback(note_if_wrong)
         received = download.received
         source = store.source(download.digest, size, is_last_resort=is_last_resort)
         try:
@@ -532,7 +538,7 @@ class OriginSource:
             await self._fetch_from("", download, source).run(permission.age_s)
         except (BlobNotFound, StoreIsLate, Unavailable) as error:
             if download.received == received:
-                download.finished.remove_done_callback(delete_if_wrong)
+                download.finished.remove_done_callback(note_if_wrong)
             then = "" if is_last_resort else "; falling back to the registry"
             log.warning("%s: the blob store failed%s: %s", request.blob, then, error)
             return False

@@ -41,9 +41,9 @@ class Store(ObstoreStorage):
         self.sends = asyncio.Event()
         self.sends.set()
         self.break_at: int | None = None
+        self.sends_zeros = False
         self.uploads = 0
         self.upload_done = asyncio.Event()
-        self.deleted = asyncio.Event()
 
     async def stat(self, name: str) -> ObjectInfo:
         await self.answers.wait()
@@ -61,7 +61,7 @@ class Store(ObstoreStorage):
                 yield chunk[: self.break_at - count]
                 raise Unavailable("the store broke off")
             count += len(chunk)
-            yield chunk
+            yield bytes(len(chunk)) if self.sends_zeros else chunk
 
     async def upload(self, name: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
         self.uploads += 1
@@ -70,12 +70,6 @@ class Store(ObstoreStorage):
         await super().upload(name, chunks, size=size)
         if name == OBJECT:
             self.upload_done.set()
-
-    async def delete(self, name: str) -> None:
-        if "delete" in self.refuses:
-            raise Unavailable("access denied")
-        await super().delete(name)
-        self.deleted.set()
 
     async def uploaded(self) -> bytes:
         """The blob, once it has been uploaded."""
@@ -127,23 +121,40 @@ async def test_a_stored_blob_is_denied_if_the_registry_denies_it(
         await node.open(BLOB, WRONG)
 
 
-async def test_a_corrupt_stored_blob_is_deleted_fetched_and_uploaded(
-    node: LocalNode, store: Store
-) -> None:
+async def test_a_corrupt_stored_blob_is_fetched_and_uploaded(node: LocalNode, store: Store) -> None:
     await store.put(bytes(len(DATA)))
     with pytest.raises(DigestMismatch):
         await node.read(BLOB)
-    await store.deleted.wait()
+    await node.until_idle()
     assert await node.read(BLOB) == await store.uploaded() == DATA
     assert node.origins.sources[BLOB].opened == [(0, None)]
 
 
-@pytest.mark.parametrize("refuses", [(), ("delete",)])
+@pytest.mark.parametrize("size", [0, 9, len(DATA) + 1])
+async def test_a_stored_blob_of_another_size_fails_no_pull(
+    node: LocalNode, store: Store, size: int
+) -> None:
+    await store.put(bytes(size))
+    assert await node.read(BLOB) == await store.uploaded() == DATA
+
+
+async def test_one_wrong_response_of_the_store_does_not_cost_the_last_copy(
+    node: LocalNode, store: Store
+) -> None:
+    await store.put()
+    store.sends_zeros = True
+    with pytest.raises(DigestMismatch):
+        await node.read(BLOB)
+    await node.until_idle()
+    store.sends_zeros = False
+    node.origins.sources[BLOB].refusals = dict.fromkeys(range(99), Unavailable("down"))
+    assert await node.read(BLOB) == DATA
+
+
 async def test_a_corrupt_stored_blob_fails_no_preheat_and_is_replaced(
-    node: LocalNode, store: Store, refuses: tuple[str, ...]
+    node: LocalNode, store: Store
 ) -> None:
     await store.put(bytes(len(DATA)))
-    store.refuses = refuses
     await node.manager.fetch(BLOB, RIGHT)
     assert await store.uploaded() == DATA
     await until(lambda: not list(node.blob_store.problems()))
@@ -153,7 +164,7 @@ async def test_a_corrupt_blob_in_a_read_only_store_fails_one_pull_and_is_reporte
     node: LocalNode, store: Store
 ) -> None:
     await store.put(bytes(len(DATA)))
-    store.refuses = ("delete", "upload")
+    store.refuses = ("upload",)
     with pytest.raises(DigestMismatch):
         await node.read(BLOB)
     await node.until_idle()
@@ -168,11 +179,11 @@ async def test_a_corrupt_stored_blob_that_also_breaks_off_fails_only_one_pull(
     store.break_at = len(DATA) // 2
     with pytest.raises(DigestMismatch):
         await node.read(BLOB)
-    await store.deleted.wait()
+    await node.until_idle()
     assert await node.read(BLOB) == DATA
 
 
-async def test_wrong_bytes_of_the_registry_delete_no_stored_blob(
+async def test_wrong_bytes_of_the_registry_cost_no_stored_blob(
     node: LocalNode, store: Store
 ) -> None:
     await store.put()
