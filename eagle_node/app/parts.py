@@ -320,6 +320,7 @@ class Parts:
             self.files,
             retries=config.registry_retries,
         )
+        self.downloads.on_start.append(self.file_resolver.watch)
         self.files_via_seeder = FilesViaSeeder(
             self.file_resolver,
             self.seeder_client,

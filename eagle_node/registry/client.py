@@ -35,7 +35,7 @@ from eagle_node.registry.endpoints import (
     with_mirror_links,
     without_ns,
 )
-from eagle_node.registry.files import FileState
+from eagle_node.registry.files import CHANGED_REMEDY, FileState
 from eagle_node.registry.health import PullLimits, RegistryHealth
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.redirects import check_redirect
@@ -56,6 +56,7 @@ from eagle_node.registry.responses import (
     content_length,
     error_for_status,
     is_from_registry,
+    is_other_version,
     manifest_response,
     registry_warnings,
     validator_of,
@@ -324,11 +325,14 @@ class RegistryClient(RegistryApi):
         """The unverified range ``wanted``, or the whole blob if the server ignores ``Range``.
 
         Entering the context raises `Denied` or `Unavailable` if the server refuses or sends another
-        range, and `RangesNotSupported` if it sends the range encoded.
+        range or version, and `RangesNotSupported` if it sends the range encoded.
         """
         subject = resource.subject
         async with self._servers.get(resource, wanted) as reply:
             size = await self._checked_size(resource, wanted, reply)
+            # A server may answer a HEAD itself, and leave the GET to a store with other ETags.
+            if not reply.was_redirected and is_other_version(resource.validator, reply.headers):
+                raise Unavailable(f"{subject} changed while it was read; {CHANGED_REMEDY}")
             body: ReadInto = reply.read_into
             known = resource.size or self._sizes.get(resource.digest)
             coding = content_coding(reply.headers)

@@ -22,6 +22,8 @@ from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
 log = logging.getLogger(__name__)
+CHANGED_REMEDY = "ask again, or name its digest if its servers differ in their ETags"
+"""For a file whose responses have different validators."""
 _MAX_SEEN = 250_000
 """Number of fetches that are recorded; the oldest is deleted first. Trusted digests stay."""
 _CREATE = (
@@ -86,6 +88,8 @@ class FileRef:
     """Where the requesting client runs. It limits the addresses of unconfigured servers."""
     git_blob: GitBlob | None = None
     """What its content must be, if a hub has told that."""
+    validator: str = field(default="", compare=False, repr=False)
+    """The `FileState.validator` of the version to read; empty for any version."""
 
     @property
     def path(self) -> str:

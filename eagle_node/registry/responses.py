@@ -137,6 +137,13 @@ def validator_of(headers: Mapping[str, str]) -> str:
     return escaped(headers.get("ETag", "").strip() or headers.get("Last-Modified", "").strip())
 
 
+def is_other_version(validator: str, headers: Mapping[str, str]) -> bool:
+    """Whether a response contradicts a `validator_of`, by weak comparison (RFC 9110 8.8.3.2)."""
+    name = "Last-Modified" if validator.endswith(" GMT") else "ETag"
+    found = escaped(headers.get(name, "").strip())
+    return bool(validator and found) and found.removeprefix("W/") != validator.removeprefix("W/")
+
+
 def whole_size(
     requested: RequestedRange, headers: Mapping[str, str], *, source: str, subject: str
 ) -> int:

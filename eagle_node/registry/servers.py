@@ -71,6 +71,8 @@ class Resource(Struct, frozen=True):
     """Whether a client supplied the URL, which may be signed for GET only."""
     size: int | None = None
     """Its size, if that is known already."""
+    validator: str = ""
+    """That of the version which a GET must have, if no digest proves it."""
     may_be_html: bool = False
     """Whether its name is that of a web page, so that such a response is no login page."""
     quota: str = ""
@@ -207,6 +209,7 @@ class Servers:
             async with clock.timeout(self._transport.timeout_s):
                 reply = await self._transport.open(replace(request, headers=headers))
             if reply.status == 206:
+                reply.was_redirected = True
                 return reply
             reply.close()
         self._redirects.pop(resource, None)

@@ -12,7 +12,7 @@ import hashlib
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 from eagle_node.cache.blob_file import BlobFile, Writer
@@ -31,7 +31,8 @@ from eagle_node.common.errors import (
 )
 from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import SingleFlight, background, run_to_end
-from eagle_node.common.values import Digest, Origin
+from eagle_node.common.values import BoundedDict, Digest, Origin
+from eagle_node.download.download import Download
 from eagle_node.download.resuming_stream import ResumingStream
 from eagle_node.peer.protocol import HEARTBEAT_S, MAX_BODY, Heartbeat
 from eagle_node.registry.authorization import AuthorizationCache, ManifestQuery, RegistryApi
@@ -39,6 +40,7 @@ from eagle_node.registry.credentials import ANONYMOUS, Credentials
 from eagle_node.registry.documents import DocumentQuery
 from eagle_node.registry.endpoints import Endpoints
 from eagle_node.registry.files import (
+    CHANGED_REMEDY,
     FetchedFile,
     FileDigest,
     FileRef,
@@ -53,6 +55,7 @@ from eagle_node.registry.responses import BlobPermission, Manifest, RequestedRan
 from eagle_node.upstream.upstreams import Upstreams
 
 log = logging.getLogger(__name__)
+_MAX_CONTRADICTED = 256
 _TakeIn = Callable[[memoryview], None]
 _FIRST_PART = 2 << 20
 """Bytes of a file's first temporary file: whole pieces, whatever their size."""
@@ -160,6 +163,20 @@ class FileResolver:
         self._retries = retries
         self._flights = SingleFlight[object, FileDigest]("file")
         self._received: dict[str, int] = {}
+        self._contradicted = BoundedDict[Digest, None](_MAX_CONTRADICTED)
+
+    def watch(self, download: Download) -> None:
+        """If a URL's bytes do not have their digest, that is computed again at the next request.
+
+        It may stem from one wrong response, and would else last as long as the validator.
+        """
+
+        def note(finished: asyncio.Future[None]) -> None:
+            if isinstance(finished.exception(), DigestMismatch):
+                self._contradicted[download.digest] = None
+
+        if download.first.blob.url_path:
+            download.finished.add_done_callback(note)
 
     async def resolve(
         self, file: FileRef, credentials: Credentials
@@ -189,11 +206,19 @@ class FileResolver:
         if state.digest is not None and state.size is not None:
             found = FileDigest(digest=state.digest, size=state.size)
             await self._store.record_fetch(file.name, found, state.validator)
-        elif (known := await self._store.last_fetch(file.name, state)) is not None:
-            found = known
         else:
-            found = await self._fetch_shared(file, credentials, state)
+            found = await self._known_or_fetched(file, credentials, state)
         self._authorizations.put_allowed(file.blob(found.digest), credentials, size=found.size)
+        return found
+
+    async def _known_or_fetched(
+        self, file: FileRef, credentials: Credentials, state: FileState
+    ) -> FileDigest:
+        known = await self._store.last_fetch(file.name, state)
+        if known is not None and known.digest not in self._contradicted:
+            return known
+        found = await self._fetch_shared(file, credentials, state)
+        self._contradicted.pop(found.digest, None)
         return found
 
     async def _fetch_shared(
@@ -232,6 +257,8 @@ class FileResolver:
             return known
         if file.git_blob and 0 < state.size <= MAX_BODY:
             return await self._fetch_small(file, credentials, state.size)
+        if file.git_blob is None:
+            file = replace(file, validator=state.validator)
         async with _Spool(self._cache, file, state.size) as spool:
             try:
                 digest = await self._read(file, credentials, state.size, spool.copy_from)
@@ -240,8 +267,7 @@ class FileResolver:
             if file.git_blob is not None:
                 self._authorizations.put_allowed(file.blob(digest), credentials, size=state.size)
             elif await self._upstreams.of(file).resolve(file, credentials) != state:
-                remedy = "ask again, or name its digest if its servers differ in their ETags"
-                raise Unavailable(f"file {file} changed while it was read; {remedy}")
+                raise Unavailable(f"file {file} changed while it was read; {CHANGED_REMEDY}")
             found = FetchedFile(digest=digest, size=state.size, source="registry")
             await run_to_end(self._keep(file, state, found, spool), name="keep file")
         log.log(logging.DEBUG if file.git_blob else logging.INFO, "file %s is %s", file, digest)

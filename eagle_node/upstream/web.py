@@ -57,9 +57,15 @@ class WebUpstream(Struct, frozen=True):
 
 def _resource(name: Name, credentials: Credentials) -> Resource:
     if isinstance(name, FileRef):
-        subject, digest = f"file {name}", ""
+        subject, digest, validator = f"file {name}", "", name.validator
     else:
-        subject, digest = f"blob {name}", name.digest
+        subject, digest, validator = f"blob {name}", name.digest, ""
     return Resource(
-        name.repository, name.url_path, subject, credentials, digest, is_client_url=True
+        name.repository,
+        name.url_path,
+        subject,
+        credentials,
+        digest,
+        is_client_url=True,
+        validator=validator,
     )

@@ -9,7 +9,7 @@ import os
 import re
 import signal
 import tarfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, aclosing
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ from eagle_node.common.files import locked_directory
 from eagle_node.common.tasks import background
 from eagle_node.common.values import digest_of
 from tests.integration.catalog import commands
+from tests.integration.catalog.commands import evict_all
 from tests.integration.content import documents
 from tests.support import MIB, http, write
 from tests.support.images import Image, many_layers_image, push, random_image
@@ -183,9 +184,13 @@ class FileServer:
         self.status = 200
         self.gets = 0
         self.url = ""
+        self.next_gets: list[Callable[[web.Request], Awaitable[web.StreamResponse]]] = []
+        """They answer in its place, once each."""
 
-    async def serve(self, request: web.Request) -> web.Response:
+    async def serve(self, request: web.Request) -> web.StreamResponse:
         self.gets += request.method == "GET"
+        if request.method == "GET" and self.next_gets:
+            return await self.next_gets.pop(0)(request)
         if self.is_private and request.headers.get("Authorization") != "Bearer me":
             return web.Response(status=401)
         etag = f'"{digest_of(self.content)[-12:]}"'
@@ -261,6 +266,60 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path, server: File
     recorded = recorded_digests(tmp_path)
     assert url.split("/")[2].encode() in recorded
     assert b"Signature" not in recorded
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+async def test_a_stale_edge_of_a_cdn_gets_no_byte_into_a_file(
+    tmp_path: Path, server: FileServer, is_resumed: bool
+) -> None:
+    async def cut(request: web.Request) -> web.StreamResponse:
+        response = web.StreamResponse(headers={"Content-Length": str(len(server.content))})
+        await response.prepare(request)
+        await response.write(server.content[:MIB])
+        response.force_close()
+        return response
+
+    async def stale(_: web.Request) -> web.StreamResponse:
+        return web.Response(body=bytes(len(server.content)), headers={"ETag": '"former"'})
+
+    server.next_gets = [cut, stale] if is_resumed else [stale]
+    async with eagle_node(tmp_path / "a", *allowing(server.url)) as node:
+        assert (await get(node, server.url, tmp_path / "x"))["digest"] == digest_of(server.content)
+    assert not server.next_gets
+
+
+async def test_the_store_behind_a_redirect_may_have_etags_of_its_own(
+    tmp_path: Path, server: FileServer
+) -> None:
+    async def redirect(_: web.Request) -> web.StreamResponse:
+        raise web.HTTPFound(f"{store_url}/object")
+
+    async def store(_: web.Request) -> web.StreamResponse:
+        return web.Response(body=server.content, headers={"ETag": '"md5"'})
+
+    server.next_gets = [redirect]
+    async with (
+        http.web_server(web.get("/object", store)) as store_url,
+        eagle_node(tmp_path / "a", *allowing(server.url), *allowing(store_url)) as node,
+    ):
+        assert (await get(node, server.url, tmp_path / "x"))["digest"] == digest_of(server.content)
+    assert server.gets == 1
+
+
+async def test_the_digest_of_one_wrong_response_ends_with_its_cached_bytes(
+    tmp_path: Path, server: FileServer
+) -> None:
+    async def wrong(_: web.Request) -> web.StreamResponse:
+        return web.Response(body=bytes(len(server.content)))
+
+    server.next_gets = [wrong]
+    async with eagle_node(tmp_path / "a", *allowing(server.url)) as node:
+        await get(node, server.url, tmp_path / "x")
+        await evict_all(node)
+        with pytest.raises(CommandFailed):
+            await get(node, server.url, tmp_path / "y")
+        result = await get(node, server.url, tmp_path / "z", "--trust-new")
+        assert result["digest"] == digest_of(server.content)
 
 
 async def test_a_partial_file_of_the_former_content_is_replaced(
