@@ -135,13 +135,8 @@ class XetServer:
         token = request.headers.get(hdrs.AUTHORIZATION, "").partition(" ")[2]
         if (grant := self._grants.use(token)) is None:
             raise _expired()
-        models = self._files.models
-        snapshot = await models.snapshot(grant.commit, grant.client)
-        files = filter(None, snapshot.tree.files.values()) if snapshot else ()
-        file = next((each for each in files if xet_hash in (each.xet_hash, each.etag)), None)
-        if file is None:
-            raise Denied(f"{grant.commit} has no file {xet_hash}", status=404, code="EntryNotFound")
-        found = await models.find(grant.commit, file.path, grant.client)
+        path = await self._path_of(grant, xet_hash)
+        found = await self._files.models.find(grant.commit, path, grant.client)
         blob = await self._files.blob(found)
         ticket = grant.sessions.get(xet_hash, "")
         session = self._sessions.use(ticket)
@@ -150,6 +145,16 @@ class XetServer:
             session = _Session(found, blob, self._files.mismatches.count(blob.digest))
             ticket = grant.sessions[xet_hash] = self._sessions.issue(session, client_of(request))
         return ticket, session
+
+    async def _path_of(self, grant: _Grant, xet_hash: str) -> str:
+        """Only a file's first request needs the listing, so a later failure of that ends none."""
+        if (session := self._sessions.use(grant.sessions.get(xet_hash, ""))) is not None:
+            return session.found.file.path
+        snapshot = await self._files.models.snapshot(grant.commit, grant.client)
+        for each in filter(None, snapshot.tree.files.values()) if snapshot else ():
+            if xet_hash in (each.xet_hash, each.etag):
+                return each.path
+        raise Denied(f"{grant.commit} has no file {xet_hash}", status=404, code="EntryNotFound")
 
     def _has_failed(self, session: _Session) -> bool:
         return self._files.mismatches.count(session.blob.digest) != session.mismatches

@@ -83,6 +83,17 @@ async def test_a_range_beyond_the_file_gets_its_size_and_a_term_beyond_it_is_abs
         assert (await http.get(first.rpartition("/")[0] + "/999")).status == 404
 
 
+async def test_a_download_outlasts_a_listing_that_fails_meanwhile(tmp_path: Path) -> None:
+    """hf_xet asks for the reconstruction of a large file in parts, as it goes on."""
+    async with mirrors(tmp_path, 1, "--tag-ttl=0", "--authorization-ttl=1ms") as here:
+        url, login = await reconstruction_request(here.hub, here.nodes[0])
+        terms = await term_urls(url, login)
+        here.hub.status = 404
+        assert (await http.get(url, headers=login)).status == 404
+        here.hub.status = 0
+        assert await term_urls(url, login) == terms
+
+
 async def test_terms_may_come_in_any_order_and_further_apart_than_a_window(tmp_path: Path) -> None:
     """What a window has dropped before its digest came there is fetched once more."""
     async with mirrors(tmp_path, 2, "--cache-size=24MiB") as here:
