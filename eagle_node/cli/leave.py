@@ -41,7 +41,7 @@ def leave(arguments: argparse.Namespace) -> Exit:
     files = ConfigFiles(arguments.config)
     config = files.load()
     _require_root(files)
-    _require_other_replicas(config)
+    _require_other_replicas(files, config)
     if not _release_runtimes(files, config, assume_yes=arguments.yes):
         return Exit.INCOMPLETE
     _end_membership(files, config)
@@ -60,15 +60,10 @@ def leave(arguments: argparse.Namespace) -> Exit:
 def uninstall(arguments: argparse.Namespace) -> Exit:
     """Take back all that this program has done to the host, also with a broken configuration."""
     files = ConfigFiles(arguments.config)
-    try:
-        config = files.load()
-    except UsageError:
-        if files.path != SERVICE_FILE:
-            raise
-        config = Config(cluster_key_file=SERVICE_FILE.parent / KEY_FILE)
     _require_root(files)
+    config = _config_or_defaults(files, keeps_data=arguments.keep_data)
     if not arguments.keep_data:
-        _require_other_replicas(config)
+        _require_other_replicas(files, config)
     if not _release_runtimes(files, config, assume_yes=arguments.yes):
         return Exit.INCOMPLETE
     record = config.data_dir / RECORD
@@ -93,6 +88,22 @@ def uninstall(arguments: argparse.Namespace) -> Exit:
     return Exit.OK
 
 
+def _config_or_defaults(files: ConfigFiles, *, keeps_data: bool) -> Config:
+    """The defaults do not show what a running node holds, so they may not delete its data."""
+    try:
+        return files.load()
+    except UsageError as error:
+        if files.path != SERVICE_FILE:
+            raise
+        config = Config(cluster_key_file=SERVICE_FILE.parent / KEY_FILE)
+        if keeps_data:
+            return config
+        if running_node(config.data_dir) or service.is_active():
+            raise UsageError(f"{error}; correct that, or stop the node first") from error
+        print(f"note: {error}; so the cluster is not told, and only {config.data_dir} is deleted")
+        return config
+
+
 def _print_vip_note(files: ConfigFiles, before: Config) -> None:
     """A node that keeps ``vip`` takes the address from its former cluster at the next failover."""
     if before.vip is None:
@@ -113,11 +124,15 @@ def _require_root(files: ConfigFiles) -> None:
         raise UsageError("this changes the service and the runtimes; run it as root (sudo)")
 
 
-def _require_other_replicas(config: Config) -> None:
-    """Raise `EagleError` if the hosts that stay would lose an import."""
-    if not (config.in_cluster and running_node(config.data_dir)):
-        return
-    if names := asyncio.run(_held_only_here(config)):
+def _require_other_replicas(files: ConfigFiles, config: Config) -> None:
+    """Raise `EagleError` if the hosts that stay would lose an import, or if that is unknown."""
+    if running_node(config.data_dir) is None:
+        if files.is_of_service and service.is_active():
+            raise EagleError(
+                f"the service runs on another data-dir than {config.data_dir}, so nothing was "
+                "changed; set data-dir to that one, or stop the service first"
+            )
+    elif config.in_cluster and (names := asyncio.run(_held_only_here(config))):
         more = f" and of {len(names) - 1} more" if len(names) > 1 else ""
         raise EagleError(
             f"this host has the only live replica of {names[0]}{more}, or what is left of it, so "

@@ -28,6 +28,11 @@ def is_masked() -> bool:
     return _load_state() == "masked"
 
 
+def is_active() -> bool:
+    """Whether systemd runs the node at this moment."""
+    return has_service() and not _systemctl("is-active", "--quiet").returncode
+
+
 def _load_state() -> str:
     """Empty unless systemd runs (sd_booted(3))."""
     if not is_directory(Path("/run/systemd/system")):

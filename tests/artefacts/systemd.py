@@ -75,6 +75,7 @@ async def lifecycle(dist: Dist, directory: Path) -> None:
                 await _check_other_users(host)
                 await _check_sandbox(host)
                 await _check_virtual_ip(host)
+                await _check_pending_data_dir(host)
                 await _check_config_error(host)
                 await _check_run_as_root(host)
                 await _check_own_key_file(host)
@@ -303,6 +304,7 @@ async def _check_virtual_ip(host: Machine) -> None:
 async def _check_config_error(host: Machine) -> None:
     """The node reports the line of a configuration error, and systemd does not restart it."""
     old = configure(host, "cache-sise = 1\n", first=True)
+    assert "or stop the node first" in await host.refuses(NAME, "uninstall")
     await host.refuses("systemctl", "restart", NAME)
     await _until(lambda: host.shows(NAME, "ActiveState"), lambda state: state == "failed")
     assert await host.shows(NAME, "ExecMainStatus") == "2"
@@ -312,6 +314,12 @@ async def _check_config_error(host: Machine) -> None:
     assert "cache-size" in journal, journal
     (host.root / CONFIG).write_text(old)
     await _restarts(host)
+
+
+async def _check_pending_data_dir(host: Machine) -> None:
+    """The command would look for the node's replicas and its id in the wrong directory."""
+    environment = "EAGLE_NODE_DATA_DIR=/var/lib/elsewhere"
+    assert "runs on another data-dir" in await host.refuses("env", environment, NAME, "leave")
 
 
 async def _check_own_key_file(host: Machine) -> None:

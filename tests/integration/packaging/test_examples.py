@@ -218,6 +218,26 @@ async def test_a_purge_keeps_the_user_with_other_files(name: str, content: str, 
     assert "eagle-node:x:900" in output
 
 
+BROKEN_CONFIGURATION = """
+for directory in /etc /run /var/lib; do mount -t tmpfs tests $directory; done
+mkdir -p /etc/eagle-node /var/lib/eagle-node/catalog
+echo 'cache-sise = 1' >/etc/eagle-node/config.toml
+flock /var/lib/eagle-node/lock "$@" uninstall 2>&1 || ls /var/lib/eagle-node
+"$@" uninstall
+"""
+
+
+async def test_uninstall_with_a_broken_configuration_waits_until_no_node_runs() -> None:
+    """It cannot ask the node whether that has the only replica of an import."""
+    refusal, _, rest = (await _with_own_mounts(BROKEN_CONFIGURATION, *EAGLE_NODE)).partition(
+        "lock\n"
+    )
+    assert "cache-sise" in refusal
+    assert refusal.endswith("or stop the node first\ncatalog\n")
+    assert "the cluster is not told" in rest
+    assert "all is taken back" in rest
+
+
 REMOVAL = """
 for directory in /etc /run; do mount -t tmpfs tests $directory; done
 mkdir -p /etc/eagle-node/mirror /run/bin
