@@ -66,6 +66,8 @@ class Catalog:
         """By name. It is replaced, never changed."""
         self.held: Set[Digest] = frozenset()
         """The contents of which this node is a replica."""
+        self.saved_held: Set[Digest] = frozenset()
+        """`held`, as a restart would find it."""
         self.checksum = _checksum(())
         self.problem = ""
         """Why the file is not current; empty if it is."""
@@ -100,6 +102,7 @@ class Catalog:
         self._key_ids = frozenset(saved.key_ids)
         self._written = set(encoded)
         self.held = frozenset(saved.held)
+        self.saved_held = self.held
         self._apply(self._with(saved.entries, encoded), encoded)
         await self.use_keys(key_ids)
 
@@ -186,6 +189,7 @@ class Catalog:
                 self.problem = f"cannot write in {self._directory}: {error.strerror}"
             else:
                 self.problem = ""
+                self.saved_held = frozenset(saved.held)
 
     async def retry_save(self) -> None:
         """Call `save` again if it has failed."""

@@ -363,7 +363,8 @@ class Replicas:
     # As a node that is asked
 
     def _holdings(self) -> Holdings:
-        return Holdings(tuple(filter(self._is_whole, self._catalog.held)))
+        held = self._catalog.held & self._catalog.saved_held
+        return Holdings(tuple(filter(self._is_whole, held)))
 
     def _is_whole(self, content: Digest) -> bool:
         imported = self._wanted.get(content)
@@ -379,7 +380,7 @@ class Replicas:
         if content not in self._wanted:
             return ReplicaState("failed", "it was removed or replaced meanwhile")
         is_held = content in self._catalog.held and content not in self._reimported
-        is_saved = content not in self._copies  # the task ends once `held` is on the disk
+        is_saved = content in self._catalog.saved_held and content not in self._copies
         if is_held and is_saved and self._is_whole(content):
             return _HELD
         if (failure := self._failures.get(content)) and monotonic() < failure.retry_at:
@@ -413,6 +414,8 @@ class Replicas:
                         raise Unavailable(f"its cache has not kept {missing[0]}")
                     await self._cache.space.sync(blobs)
                     await self._catalog.set_held(imported.id, is_held=True)
+                    if imported.id not in self._catalog.saved_held:
+                        raise Unavailable(self._catalog.problem)
                     self._wake_for([imported.id])
         except EagleError as error:
             text = str(error)[:_MAX_ERROR]

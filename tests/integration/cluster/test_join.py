@@ -837,6 +837,20 @@ async def test_a_change_of_imports_that_no_disk_has_is_an_error(hosts: Hosts) ->
         await import_model(node, "hf://acme/three")
 
 
+async def test_a_node_that_cannot_write_its_catalog_counts_as_no_replica(hosts: Hosts) -> None:
+    """It would forget that at a restart, and evict the blobs."""
+    node, other = await hosts.cluster("a", "b")
+    obstacle = partial_file(other.directory / "data" / "catalog" / "entries.json")
+    obstacle.mkdir(parents=True)
+    with pytest.raises(CommandFailed, match="has only 1 of 2 replicas: b: cannot write"):
+        await import_model(node, "hf://acme/model", "--replicas=2")
+    assert "the only live replica" in await hosts.refused("a", "leave")
+    obstacle.rmdir()
+    await until_value(
+        partial(holders, node), lambda now: list(now.values()) == [["a", "b"]], timeout=60
+    )
+
+
 async def test_an_import_that_another_one_replaces_says_so(hosts: Hosts, tmp_path: Path) -> None:
     node, _ = await hosts.cluster("a", "b", flags=("--download-limit=1MB",))
     name = "hf://acme/model"
