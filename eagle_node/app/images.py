@@ -471,6 +471,9 @@ class CachedImages(Struct, frozen=True):
         await self.cache.space.pin(*own, pinned=True)
         if not all(digest in self.cache for digest in image.sizes):
             return "pinned the layers that are cached; for the rest, preheat it and pin it again"
+        if external := len(image.sizes) - len(own):
+            where = "containerd's store or a --model-cache, whose program may delete them"
+            return f"pinned, except {external} of its layers: they are only in {where}"
         return "stays until it is unpinned"
 
     async def _unpin(self, image: KnownImage, own: list[Digest]) -> str:
@@ -509,6 +512,9 @@ class CachedImages(Struct, frozen=True):
         shared = len(own) - len(free)
         if len(dropped) < len(free):
             raise ApiError(f"{freed}; the rest is being read: try again later", status=409)
+        if self.cache.space.undeleted.intersection(dropped):
+            why = "its files cannot be deleted, so it is back after a restart"
+            raise ApiError(f"{image.name}: {why}; repair the cache's disk", status=409)
         self.images.forget(image.name)
         stay = f"; other images need {shared} of its layers" if shared else ""
         return f"evicted, {freed}{stay}"

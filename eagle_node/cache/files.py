@@ -320,8 +320,8 @@ class FileHasher:
         return b"".join(self._hashes)
 
 
-def remove(disk: Disk, directory: Path) -> None:
-    """Delete a blob's files, as far as that is possible.
+def remove(disk: Disk, directory: Path) -> bool:
+    """Delete a blob's files, as far as that is possible. Returns whether its bytes are gone.
 
     Freeing the blocks of a large file takes seconds. That happens at the close, outside
     `Disk.reading`, so that it does not count as a stall.
@@ -331,7 +331,9 @@ def remove(disk: Disk, directory: Path) -> None:
         with suppress(OSError):
             data = _open(directory / DATA, os.O_PATH)
         shutil.rmtree(directory, ignore_errors=True)
+        is_gone = not os.path.lexists(directory / DATA)
     del data
+    return is_gone
 
 
 def check_size(digest: Digest, size: int) -> None:

@@ -100,6 +100,8 @@ class Space:
         self._deletions = 0
         self._to_delete: set[Digest] = set()
         """The blobs whose directories wait for their deletion. Threads change it too."""
+        self.undeleted: set[Digest] = set()
+        """Those whose deletion has failed, as on a read-only disk. The next start finds them."""
         self.on_drop: list[Callable[[Digest], None]] = []
         """Called before the files of a verified blob are deleted."""
         self._unchecked: set[Digest] = set()
@@ -282,6 +284,7 @@ class Space:
         """
         self._inventory.remove_suspended(digest)
         self._to_delete.discard(digest)
+        self.undeleted.discard(digest)
         if self._inventory.is_short_of_inodes:
             self._evict_bytes(1)
         self._inventory.take(blobs=1)
@@ -510,7 +513,9 @@ class Space:
         """Delete a blob's directory, unless it has new files by now; blocks."""
         if digest in self._to_delete:
             self._to_delete.discard(digest)
-            files.remove(self._disk, self._directory(digest))
+            if not files.remove(self._disk, self._directory(digest)):
+                log.warning("cannot delete the files of %s; check the cache's disk", digest)
+                self.undeleted.add(digest)
 
     def _free(self, digest: Digest, size: int, work: Callable[[], None]) -> None:
         """Start ``work``, which gives ``size`` bytes back to the disk."""

@@ -9,7 +9,7 @@ import os
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from pathlib import Path
 
 from eagle_node.api.schema import BlobStatus, Status
@@ -194,6 +194,7 @@ class _GetCommand:
                 size = await download(blob, out, advance)
         if blob.size is None:
             await self._check_room({blob.digest: size})
+        await self._check_cached({blob.digest: size})
         return size
 
     async def _get_image(self, fetcher: Fetcher, name: ImageReference) -> tuple[Digest, int]:
@@ -203,7 +204,8 @@ class _GetCommand:
         else:
             image = await resolve_image(fetcher, name, self._arguments.platform)
         size = sum(blob.size for blob in image.blobs)
-        await self._check_room({blob.digest: blob.size for blob in image.blobs})
+        sizes: dict[str, int] = {blob.digest: blob.size for blob in image.blobs}
+        await self._check_room(sizes)
         async with self._progress(size) as bars:
             if self._out and form == "oci":
                 await image.to_layout(Path(self._out), bars)
@@ -213,6 +215,7 @@ class _GetCommand:
                     await image.to_archive(out, bars, is_for_docker=form == "docker")
             else:
                 await image.download_blobs(None, bars)
+        await self._check_cached(sizes)
         if notice := image.foreign_layers_notice:
             print_notice(notice)
         return image.top.digest, size
@@ -222,6 +225,7 @@ class _GetCommand:
         await self._check_room({each.digest or each.etag: each.size for each in model.files})
         async with self._progress(model.size) as bars:
             await model.download(Path(self._out) if self._out else None, bars)
+        await self._check_cached({each.digest: each.size for each in model.files if each.digest})
         extra = model.extra_files(Path(self._out)) if self._out else ()
         if listed := await asyncio.to_thread(format_paths, extra):
             notice = f"{self._out} also has files that are not in this commit: {listed}"
@@ -268,7 +272,7 @@ class _GetCommand:
         limit = status.cache.limit_bytes
         if not 0 < limit < status.cache.pinned_bytes + sum(blobs.values()):
             return
-        rows = await self._node_blobs()
+        rows = await self._node_blobs() or ()
         external = {each.digest for each in rows if each.source != "cache"}
         pinned = {each.digest: each.size for each in rows if each.pinned}
         size = sum(blobs[each] for each in blobs.keys() - external - pinned.keys())
@@ -279,13 +283,29 @@ class _GetCommand:
                 sizes += f", of which pinned blobs hold {format_size(taken)}"
             raise NoSpace(f"{sizes}; raise its --cache-size")
 
-    async def _node_blobs(self) -> list[BlobStatus]:
-        """With those of containerd and ``--model-cache``; empty if the caller may not list them."""
+    async def _check_cached(self, blobs: Mapping[str, int]) -> None:
+        """Raise `NoSpace` if blobs that were only for the cache have merely passed through it."""
+        if self._out is not None or not is_api_of_proxy(self._arguments):
+            return
+        listed = {each.digest for each in await self._node_blobs() or ()}
+        for digest, size in blobs.items():
+            if size and digest not in listed:
+                found = await self._node_blobs(digest)  # pages shift while the cache changes
+                if found is None:
+                    return
+                if not found:
+                    remedy = "make room on its disk, raise its --cache-size, or keep fewer images"
+                    raise NoSpace(f"the node's cache has not kept {digest}; {remedy}")
+
+    async def _node_blobs(self, text: str = "") -> list[BlobStatus] | None:
+        """With those of containerd and ``--model-cache``; None if the caller may not list them."""
         rows: list[BlobStatus] = []
-        with suppress(Unavailable):
+        try:
             async with api_client(self._arguments) as api:
-                while page := (await api.blobs(sort="digest", offset=len(rows))).blobs:
+                while page := (await api.blobs(text=text, sort="digest", offset=len(rows))).blobs:
                     rows += page
+        except Unavailable:
+            return None
         return rows
 
     async def _show_sources(self, bars: ProgressBars) -> None:

@@ -428,6 +428,15 @@ async def test_an_image_that_exceeds_the_cache_can_only_go_to_a_file(
         assert (await get(node, IMAGE, tmp_path / "app"))["size"] == image.size
 
 
+async def test_an_image_is_not_reported_as_cached_on_a_full_disk(
+    tmp_path: Path, image: Image
+) -> None:
+    async with site(tmp_path, image=image) as here:
+        node = await here.node("a", "--cache-reserve=1000TB")
+        with pytest.raises(CommandFailed, match="the node's cache has not kept sha256:"):
+            await run(command(node, IMAGE, "--format=cache"))
+
+
 async def test_a_file_of_unknown_size_is_not_reported_as_cached_if_it_exceeds_the_cache(
     tmp_path: Path, server: FileServer
 ) -> None:

@@ -20,7 +20,8 @@ from eagle_node.hub.models import MAX_FILES
 from eagle_node.hub.names import parse_model
 from eagle_node.registry.images import BlobDescriptor, ManifestContent
 from eagle_node.registry.names import BlobRef, Repository
-from tests.unit.cache.builders import ingest, make_cache
+from tests.support.process import run
+from tests.unit.cache.builders import FileStore, ingest, make_cache
 
 NODE = NodeId("a" * 32)
 APP, NGINX = Repository("r.example", "team/app"), Repository("docker.io", "library/nginx")
@@ -150,6 +151,26 @@ async def test_a_pinned_image_cannot_be_evicted(node: CachedImages) -> None:
     assert "it had no pin" in (await node.act("nginx:1.27", "unpin")).text
     assert (await node.act("nginx:1.27", "evict")).text == "evicted, 195.3 KiB freed"
     assert (await pins(node), len(node.cache)) == ({}, 0)
+
+
+async def test_a_pin_names_the_layers_that_another_program_may_delete(
+    node: CachedImages, tmp_path: Path
+) -> None:
+    node.images.record_manifest(NGINX, "1.27", MANIFEST, manifest(BASE, TOP))
+    await store(node, CONFIG, BASE)
+    FileStore(node.cache, tmp_path).add(TOP)
+    assert "except 1 of its layers" in (await node.act("nginx:1.27", "pin")).text
+
+
+async def test_an_eviction_fails_on_a_read_only_disk(node: CachedImages, tmp_path: Path) -> None:
+    node.images.record_manifest(NGINX, "1.27", MANIFEST, manifest(BASE))
+    await store(node, CONFIG, BASE)
+    await run(["mount", "--bind", "-o", "ro", str(tmp_path), str(tmp_path)])
+    try:
+        with pytest.raises(ApiError, match="its files cannot be deleted"):
+            await node.act("nginx:1.27", "evict")
+    finally:
+        await run(["umount", "--lazy", str(tmp_path)])
 
 
 async def test_an_image_keeps_its_name_while_some_of_its_layers_are_pinned(
