@@ -75,8 +75,10 @@ _MAX_TRACKERS = 2
 class Race:
     """The timings of one measurement. No I/O."""
 
-    def __init__(self, now: float, incumbent: str | None) -> None:
+    def __init__(self, now: float, incumbent: str | None, incumbent_best_s: float = 0.0) -> None:
+        """``incumbent_best_s`` is its best timing in earlier races; 0 if that is not known."""
         self.incumbent = incumbent
+        self._incumbent_best_s = incumbent_best_s
         self.seconds: dict[str, float] = {}
         """The best timing of each zone."""
         self.is_provisional = False
@@ -103,11 +105,15 @@ class Race:
         self._incumbent_deadline = min(self._incumbent_deadline, now + WAIT_S / 2)
 
     def add_passive(self, now: float, seeder: Address, timing: Timing) -> None:
-        """A seeder of the incumbent has timed its downloads. All its seeders share one line."""
+        """A seeder of the incumbent has timed its downloads. All its seeders share one line.
+
+        A download's rate hides the round trip, so it proves at most that the zone is as good as it
+        has been.
+        """
         assert self.incumbent is not None
         if timing.seconds and timing.size:
             self._download_rates[seeder] = timing.size / timing.seconds
-            seconds = SAMPLE_SIZE / sum(self._download_rates.values())
+            seconds = max(self._incumbent_best_s, SAMPLE_SIZE / sum(self._download_rates.values()))
             self.add(now, self.incumbent, Timing(seconds=seconds, size=SAMPLE_SIZE))
 
     def result(self) -> NearestZone | None:
@@ -168,6 +174,8 @@ class _Measured:
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
         self.result: NearestZone | None = None
+        self.best_s = 0.0
+        """The best timing of its zone since that has won; 0 if another tracker saw it win."""
         self.digest: Digest | None = None
         self.probers: set[tuple[Address, bool]] = set()
         self.zones: Set[str] = frozenset()
@@ -327,7 +335,7 @@ class NearestZones:
         known: NearestZone | None,
     ) -> NearestZone | None:
         """The new result, or else the ``known`` one. Raises `Denied` if all zones are refused."""
-        race = Race(self._clock(), _incumbent(known))
+        race = Race(self._clock(), _incumbent(known), measured.best_s)
         probers = zones.probers(sample.blob.registry)
         await self._run(race, sample, zones)
         if (result := race.result()) is None:
@@ -338,6 +346,8 @@ class NearestZones:
         timings = (f"{1000 * each:.0f} ms in zone {zone!r}" for zone, each in race.seconds.items())
         log.info("%s: a probe took %s", sample.blob.registry, ", ".join(timings))
         measured.result = result
+        former_s = measured.best_s if result.zone == race.incumbent else math.inf
+        measured.best_s = min(former_s, race.seconds[result.zone])
         measured.digest = sample.blob.digest
         measured.probers = _prober_states(zones, sample.blob.registry)
         measured.at = self._clock()

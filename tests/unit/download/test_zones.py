@@ -156,6 +156,13 @@ def test_the_downloads_of_all_its_seeders_together_count_for_the_incumbent() -> 
     assert race.result() == NearestZone(zone="busy")
 
 
+def test_fast_downloads_do_not_make_a_distant_incumbent_near() -> None:
+    race = Race(0.0, "far", incumbent_best_s=0.16)
+    race.add(0.1, "near", Timing(seconds=0.03, size=SAMPLE_SIZE))
+    race.add_passive(0.3, MEMBERS[0].address, Timing(seconds=0.01, size=SAMPLE_SIZE))
+    assert race.result() == NearestZone(zone="near")
+
+
 def test_after_the_incumbent_has_missed_a_race_the_next_ones_back_off() -> None:
     ttls_s = [MEASURE_AGAIN_S]
     for incumbent in (None, "a", *["b"] * 7):
