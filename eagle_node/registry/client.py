@@ -315,6 +315,9 @@ class RegistryClient(RegistryApi):
             may_be_signed = reply.was_redirected or resource.is_client_url
             if reply.status not in (_HEAD_NOT_SIGNED if may_be_signed else _NO_HEAD):
                 await self.raise_for_status(reply, resource, "BLOB_UNKNOWN")
+        return await self._state_by_get(resource)
+
+    async def _state_by_get(self, resource: Resource) -> FileState:
         first_byte = RequestedRange(0, 1)
         async with self.read("GET", resource, first_byte.headers()) as reply:
             size = await self._checked_size(resource, first_byte, reply)
@@ -330,9 +333,7 @@ class RegistryClient(RegistryApi):
         subject = resource.subject
         async with self._servers.get(resource, wanted) as reply:
             size = await self._checked_size(resource, wanted, reply)
-            # A server may answer a HEAD itself, and leave the GET to a store with other ETags.
-            if not reply.was_redirected and is_other_version(resource.validator, reply.headers):
-                raise Unavailable(f"{subject} changed while it was read; {CHANGED_REMEDY}")
+            await self._require_version(resource, reply)
             body: ReadInto = reply.read_into
             known = resource.size or self._sizes.get(resource.digest)
             coding = content_coding(reply.headers)
@@ -356,6 +357,17 @@ class RegistryClient(RegistryApi):
             self._sizes[resource.digest] = sum([len(chunk) async for chunk in chunks_of(body)])
         async with self.open(resource, wanted) as stream:
             yield stream
+
+    async def _require_version(self, resource: Resource, reply: Reply) -> None:
+        """Raise `Unavailable` if ``reply`` is of another version, as from a stale edge of a CDN.
+
+        A server may answer a HEAD itself, and leave the GET to a store with other validators. So
+        the reply is accepted if another GET agrees with it.
+        """
+        if is_other_version(resource.validator, reply.headers) and is_other_version(
+            (await self._state_by_get(resource)).validator, reply.headers
+        ):
+            raise Unavailable(f"{resource.subject} changed while it was read; {CHANGED_REMEDY}")
 
     async def _checked_size(
         self, resource: Resource, wanted: RequestedRange, reply: Reply

@@ -209,7 +209,6 @@ class Servers:
             async with clock.timeout(self._transport.timeout_s):
                 reply = await self._transport.open(replace(request, headers=headers))
             if reply.status == 206:
-                reply.was_redirected = True
                 return reply
             reply.close()
         self._redirects.pop(resource, None)
@@ -260,7 +259,7 @@ class Servers:
             named_by=repository.named_by,
             follow=follows,
             is_for_thread=is_for_thread,
-            quota=repository.name if resource.path.startswith("/v2/") else resource.quota,
+            quota=resource.quota or (repository.name if resource.path.startswith("/v2/") else ""),
         )
         async with AsyncExitStack() as held:
 

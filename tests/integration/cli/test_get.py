@@ -288,8 +288,9 @@ async def test_a_stale_edge_of_a_cdn_gets_no_byte_into_a_file(
     assert not server.next_gets
 
 
-async def test_the_store_behind_a_redirect_may_have_etags_of_its_own(
-    tmp_path: Path, server: FileServer
+@pytest.mark.parametrize("is_redirected", [False, True])
+async def test_a_get_may_always_have_another_etag_than_a_head(
+    tmp_path: Path, server: FileServer, is_redirected: bool
 ) -> None:
     async def redirect(_: web.Request) -> web.StreamResponse:
         raise web.HTTPFound(f"{store_url}/object")
@@ -297,13 +298,13 @@ async def test_the_store_behind_a_redirect_may_have_etags_of_its_own(
     async def store(_: web.Request) -> web.StreamResponse:
         return web.Response(body=server.content, headers={"ETag": '"md5"'})
 
-    server.next_gets = [redirect]
+    server.next_gets = [redirect if is_redirected else store] * 9
     async with (
         http.web_server(web.get("/object", store)) as store_url,
         eagle_node(tmp_path / "a", *allowing(server.url), *allowing(store_url)) as node,
     ):
         assert (await get(node, server.url, tmp_path / "x"))["digest"] == digest_of(server.content)
-    assert server.gets == 1
+    assert server.gets <= 2, "one of them asks for one byte"
 
 
 async def test_the_digest_of_one_wrong_response_ends_with_its_cached_bytes(

@@ -17,6 +17,7 @@ from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.images import parse_image, resolve_image
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import MAX_MANIFEST, OCI_INDEX, RequestedRange
+from eagle_node.registry.servers import Resource
 from eagle_node.registry.transport import USER_AGENT
 from eagle_node.upstream.web import WebUpstream
 from tests.integration.content import documents
@@ -154,6 +155,17 @@ async def test_a_rate_limit_blocks_only_its_repository(servers: Servers) -> None
         with pytest.raises(Denied):
             await check(client, blob=blob)
         assert len(origin.requests) == requests
+
+
+async def test_a_rate_limit_of_lists_blocks_no_pull(servers: Servers) -> None:
+    origin, client = await servers.connect(respond(429, {"Retry-After": "600"}))
+    path = f"/v2/{BLOB.repository.name}/tags/list"
+    tags = Resource(BLOB.repository, path, "tags", ANONYMOUS, quota="lists")
+    async with client.read("GET", tags, {}) as reply:
+        assert reply.status == 429
+    with pytest.raises(Denied):
+        await check(client)
+    assert len(origin.requests) == 2
 
 
 async def test_a_wait_until_a_date_counts_from_the_registrys_clock(servers: Servers) -> None:
