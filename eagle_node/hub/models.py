@@ -236,15 +236,19 @@ class Models:
     async def require_size(self, found: ModelFile, size: int, *, is_verified: bool) -> None:
         """Raise unless the hub has stated ``size``, the size of the file's blob.
 
-        Before the blob ``is_verified``, either may be wrong: `DigestMismatch`. Afterwards the
-        hub's answers are discarded: `SizeMismatch`, so the client's request may be forwarded.
+        Before the blob ``is_verified``, either may be wrong: `DigestMismatch`, and the hub is asked
+        anew. Afterwards the hub's answers are discarded, even for an outage: `SizeMismatch`, so
+        the client's request may be forwarded.
         """
         if size == found.file.size:
             return
         text = f"{found.file.path} has {size} bytes, but the hub has stated {found.file.size}"
+        repository = self._stored_as(found.commit.repository, found.client)
         if not is_verified:
+            self._documents.invalidate(repository, found.commit.revision)
+            self.forget()
             raise DigestMismatch(f"{text}; try again")
-        await self._documents.discard(self._stored_as(found.commit.repository, found.client))
+        await self._documents.discard(repository)
         self.forget()
         raise SizeMismatch(text)
 

@@ -53,11 +53,15 @@ async def test_a_client_that_has_got_wrong_bytes_is_never_resumed(
         assert await here.client(node, version).content(MODEL, WEIGHTS) == LARGE
 
 
-@pytest.mark.parametrize("size", [0, 1000, 9 * MIB])
-async def test_a_wrong_size_in_one_listing_cuts_no_file_short(tmp_path: Path, size: int) -> None:
+@pytest.mark.parametrize(
+    ("size", "cache"), [(0, "1GiB"), (1000, "1GiB"), (9 * MIB, "1GiB"), (MIB, "2MiB")]
+)
+async def test_a_wrong_size_in_one_listing_cuts_no_file_short(
+    tmp_path: Path, size: int, cache: str
+) -> None:
     """Clients check only the size. The first attempts may fail."""
     weights = LARGE[: 3 * MIB]
-    async with mirrors(tmp_path, 2) as here:
+    async with mirrors(tmp_path, 2, f"--cache-size={cache}") as here:
         hub, (_, node) = here.hub, here.nodes
         commit = hub.commit(MODEL, {"README.md": b"a sample", WEIGHTS: weights})
         hub.listed_sizes[WEIGHTS] = size
