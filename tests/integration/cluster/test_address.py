@@ -179,7 +179,8 @@ async def test_nodes_follow_the_addresses_of_their_hosts(tmp_path: Path) -> None
 @pytest.mark.parametrize("obstacle", ["virtual IP", "disk", "open files"])
 async def test_no_obstacle_to_a_new_address_ends_a_node(tmp_path: Path, obstacle: str) -> None:
     """The host leaves the virtual IP's network, cannot count a start, or cannot open a socket."""
-    flags = ["--vip=10.77.0.100/16"] if obstacle == "virtual IP" else []
+    others = ["--join=10.99.0.2", "--join=10.99.0.3"]  # its address stays in their network
+    flags = ["--vip=10.77.0.100/16", *others] if obstacle == "virtual IP" else []
     async with site(tmp_path, "--role=auto", DEFAULT_PORT, *flags, hosts=["a"]) as here:
         node = await here.node("a", advertise=False)
         limits = resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE)
@@ -203,6 +204,7 @@ async def test_no_obstacle_to_a_new_address_ends_a_node(tmp_path: Path, obstacle
                 "address add 10.77.0.55/16 dev eth1",
             )
             await node.until_logged("took virtual IP 10.77.0.100 on eth1")
+            assert node.log().count("has changed from") == 1
 
 
 @pytest.mark.slow
