@@ -87,7 +87,7 @@ class BlobStore:
             yield warning("blob-store", f"the last upload failed: {self._upload_error}", remedy)
         if self._wrong:
             text = f"the blob store has sent wrong bytes in {object_name(min(self._wrong))}"
-            remedy = "the next pull replaces it; if this stays, delete it, and restart the node"
+            remedy = "if the next pull does not replace it, delete it, and restart the node"
             yield warning("blob-store", text, remedy)
 
     async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
@@ -151,7 +151,9 @@ class BlobStore:
         The object is not deleted. One response may have been wrong, and it may be the last copy.
         """
         if not finished.cancelled() and isinstance(finished.exception(), DigestMismatch):
-            log.error("the blob store has sent wrong bytes for %s; they will be replaced", digest)
+            log.error(
+                "the blob store has sent wrong bytes for %s; the registry is asked first", digest
+            )
             self._wrong.add(digest)
 
     def has_sent_wrong_bytes(self, digest: Digest) -> bool:
