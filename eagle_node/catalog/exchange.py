@@ -244,11 +244,16 @@ class Exchange:
         if theirs.checksum != self._catalog.checksum:
             await self.fetch_from(node.address)
         self._agreed[node] = theirs.checksum
+        if not theirs.is_saved:
+            raise Unavailable("it cannot write its catalog")
 
     def _checksum(self) -> Checksum:
         members = self._members
         return Checksum(
-            checksum=self._catalog.checksum, port=members.own_port, sender=members.own_id
+            checksum=self._catalog.checksum,
+            is_saved=not self._catalog.problem,
+            port=members.own_port,
+            sender=members.own_id,
         )
 
     async def _answer_checksum(self, theirs: Checksum, caller: Address) -> Checksum:

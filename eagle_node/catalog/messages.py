@@ -93,6 +93,8 @@ class Checksum(FromMember, frozen=True, kw_only=True):
     """It is sent and answered. A node that gets another one than its own fetches the `Entries`."""
 
     checksum: Annotated[str, Meta(max_length=128)]
+    is_saved: bool = True
+    """False while the sender's disk refuses the catalog."""
 
 
 class HoldRequest(FromMember, frozen=True, kw_only=True):

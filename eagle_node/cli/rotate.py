@@ -208,7 +208,11 @@ class _Rotation:
             if not await self._spread(session):
                 await self._take(session, Step.CANCEL)
                 return
-            await self._dismiss()
+            try:
+                await self._dismiss()
+            except UsageError:
+                await self._take(session, Step.CANCEL)
+                raise
             new = self._new.primary
             self._identity.use(KeyRing(primary=new, others=(self._old.primary, *self._old.others)))
             self._is_in_use = True

@@ -824,13 +824,13 @@ async def test_a_host_that_is_removed_during_a_change_of_settings_does_not_make_
 
 
 async def test_a_change_of_imports_that_no_disk_has_is_an_error(hosts: Hosts) -> None:
-    """The catalog cannot be written. It is enough if another member has the change."""
+    """The catalog cannot be written. It is enough if another member has stored the change."""
     node, other = await hosts.cluster("a", "b")
     for name in ("one", "two"):
         await import_model(node, f"hf://acme/{name}")
     partial_file(node.directory / "data" / "catalog" / "entries.json").mkdir()
     await command(node, "images", "hf://acme/one", "--remove")
-    await other.kill()
+    partial_file(other.directory / "data" / "catalog" / "entries.json").mkdir()
     with pytest.raises(CommandFailed, match=r"removal of \S+ is not stored"):
         await command(node, "images", "hf://acme/two", "--remove")
     with pytest.raises(CommandFailed, match="the import is not stored"):
