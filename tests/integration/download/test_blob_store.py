@@ -15,6 +15,7 @@ from eagle_node.common.ranges import ByteRange
 from eagle_node.common.tasks import monotonic
 from eagle_node.common.values import Origin
 from eagle_node.download.blob_store import object_name, origin_name
+from eagle_node.registry.waiting import PING_AFTER_S
 from eagle_node.storage.interface import ObjectInfo
 from eagle_node.storage.obstore import ObstoreStorage
 from tests.integration.download.builders import REPOSITORY, RIGHT, WRONG, LocalNode, Nodes, blob_of
@@ -203,6 +204,14 @@ async def test_a_store_that_is_down_costs_nothing_but_a_warning(
     store.down = True
     assert await node.read(BLOB) == DATA
     assert "the store is down" in caplog.text
+
+
+async def test_a_lookup_may_wait_behind_the_stores_own_bytes(node: LocalNode, store: Store) -> None:
+    await store.put()
+    assert await node.read(BLOB) == DATA
+    store.answers.clear()
+    asyncio.get_running_loop().call_later(PING_AFTER_S + 0.5, store.answers.set)
+    assert (await node.blob_store.look_up(BLOB.digest, [ORIGIN])).done()
 
 
 async def test_a_store_that_hangs_is_passed_over_and_reported_until_it_answers(
