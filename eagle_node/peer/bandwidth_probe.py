@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from aiohttp import ClientError, ClientSession, web
+from msgspec import Struct
 
 from eagle_node.common.errors import Unavailable
 from eagle_node.common.expiring import ExpiringDict
@@ -30,6 +31,10 @@ log = logging.getLogger(__name__)
 PROBE_PATH = "/v1/bandwidth-probe"
 PROBE_SIZE = 2 << 20
 """Bytes that every node sends to whoever measures its link."""
+_LIMIT_HEADER = "Eagle-Upload-Limit"
+"""Bytes/s; 0 is no limit. Release 0.3.0 does not send it."""
+_REPORTED = 0.7
+"""Above this share of a limit, or of `MAX_RATE`, the link's rate may be much higher."""
 _MAX_PROBES = 16
 """Probes that are sent at a time. Without a cluster key, anybody may request one."""
 _STEP = 64 << 10
@@ -51,6 +56,15 @@ _RECEIVED = slice(128, 136)
 """Of ``struct tcp_info`` (linux/tcp.h)."""
 
 
+class Bandwidth(Struct, frozen=True):
+    """The result of a probe."""
+
+    rate: int
+    """Bytes/s; 0 if it has failed."""
+    is_lower_bound: bool = False
+    """Whether it shows a limit of either node, or of the probe, and not a link."""
+
+
 def serve_probes(app: web.Application, upload: RateLimit) -> None:
     """Send zeros to the nodes that probe this one. They do not count as uploaded bytes."""
     slots = asyncio.Semaphore(_MAX_PROBES)
@@ -58,7 +72,7 @@ def serve_probes(app: web.Application, upload: RateLimit) -> None:
     async def send(request: web.Request) -> web.StreamResponse:
         if slots.locked():
             raise web.HTTPTooManyRequests
-        response = web.StreamResponse()
+        response = web.StreamResponse(headers={_LIMIT_HEADER: str(upload.rate)})
         response.content_length = PROBE_SIZE
         part = bytes(upload.step(_STEP))
         try:
@@ -75,10 +89,10 @@ def serve_probes(app: web.Application, upload: RateLimit) -> None:
     app.router.add_get(PROBE_PATH, send, allow_head=False)
 
 
-async def measure_bandwidth(session: ClientSession, url: str, download: RateLimit) -> int:
-    """Bytes/s that come from the node at the base ``url``; `Unavailable` if it fails.
+async def measure_bandwidth(session: ClientSession, url: str, download: RateLimit) -> Bandwidth:
+    """What comes from the node at the base ``url``; `Unavailable` if it fails.
 
-    It is what the slower of both links has to spare now, within this node's download limit.
+    It is what the slower of both links has to spare now, within the limits of both nodes.
     """
     minimum, maximum = _MEASURE_S
     took = 0.0
@@ -102,7 +116,12 @@ async def measure_bandwidth(session: ClientSession, url: str, download: RateLimi
             answer.close()
     except (ClientError, OSError) as error:
         raise Unavailable(f"node {url} sends no probe: {error_text(error)}") from error
-    return max(1, int(counted / max(_MIN_S, took)))
+    rate = max(1, int(counted / max(_MIN_S, took)))
+    limits = [download.rate]
+    with suppress(ValueError):
+        limits.append(int(answer.headers.get(_LIMIT_HEADER, "")))
+    is_limited = any(counted + _BURST >= _REPORTED * each * took for each in limits if each)
+    return Bandwidth(rate, is_lower_bound=is_limited or rate >= _REPORTED * MAX_RATE)
 
 
 def _received(wire: socket.socket) -> int:
@@ -111,8 +130,6 @@ def _received(wire: socket.socket) -> int:
     return int.from_bytes(info[_RECEIVED], sys.byteorder)
 
 
-_REPORTED = 0.7
-"""Above this share of `MAX_RATE`, the real rate may be much higher."""
 _SETTLE_S = 3.0
 """How long the result waits for more probes: a node that seems slow gets more targets."""
 
@@ -132,7 +149,7 @@ class BandwidthProbe:
         self._traffic = traffic
         self._scheme = "https" if is_encrypted else "http"
         self._is_idle = is_idle
-        self._results = ExpiringDict[NodeId, MeasuredRate](MAX_MEASURED, MEASUREMENT_TTL_S)
+        self._results = ExpiringDict[NodeId, Bandwidth](MAX_MEASURED, MEASUREMENT_TTL_S)
         self._targets: asyncio.Queue[PeerAddress] = asyncio.Queue()
         self._waiting: set[PeerAddress] = set()
         self.on_rate: list[Callable[[int], None]] = []
@@ -141,18 +158,20 @@ class BandwidthProbe:
     @property
     def results(self) -> tuple[MeasuredRate, ...]:
         """What is known, and not too old."""
-        return tuple(self._results.values())
+        return tuple(
+            MeasuredRate(node_id=node, rate=each.rate) for node, each in self._results.items()
+        )
 
     @property
     def best_rate(self) -> int:
         """Bytes/s that have come from the best of the others; 0: unknown."""
-        return max((measured.rate for measured in self.results), default=0)
+        return max((each.rate for each in self._results.values()), default=0)
 
     @property
     def rate(self) -> int:
-        """As `best_rate`, but also 0 if the link is too fast to be measured."""
-        rate = self.best_rate
-        return rate if rate < _REPORTED * MAX_RATE else 0
+        """As `best_rate`, but also 0 if the link may be much faster."""
+        best = max(self._results.values(), key=lambda each: each.rate, default=Bandwidth(0))
+        return 0 if best.is_lower_bound else best.rate
 
     def measure(self, others: Sequence[PeerAddress]) -> None:
         """Measure against ``others`` soon."""
@@ -186,14 +205,14 @@ class BandwidthProbe:
         return await self._targets.get()
 
     async def _measure(self, other: PeerAddress) -> None:
-        rate = 0
+        found = Bandwidth(0)
         try:
             url = f"{self._scheme}://{other.address}"
-            rate = await measure_bandwidth(self._session, url, self._traffic.download)
+            found = await measure_bandwidth(self._session, url, self._traffic.download)
         except Unavailable as error:
             log.debug("%s", error)
         if not self._is_idle():
             return
-        log.debug("%d bytes/s came from %s", rate, other.host)
-        self._results[other.node_id] = MeasuredRate(node_id=other.node_id, rate=rate)
+        log.debug("%d bytes/s came from %s", found.rate, other.host)
+        self._results[other.node_id] = found
         self._traffic.metrics.link_bytes_per_second.set(self.best_rate)

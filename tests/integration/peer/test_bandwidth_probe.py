@@ -46,10 +46,20 @@ async def test_a_probe_respects_the_limits_of_both_ends(session: ClientSession) 
     """A fast link gives at most the maximum rate, also with concurrent probes."""
     async with probed() as url:
         probes = (measure_bandwidth(session, url, RateLimit(0)) for _ in range(3))
-        assert all(0 < rate <= MAX_RATE for rate in await asyncio.gather(*probes))
-        assert 0 < await measure_bandwidth(session, url, RateLimit(1_000_000)) < MAX_RATE / 4
+        assert all(0 < each.rate <= MAX_RATE for each in await asyncio.gather(*probes))
+        found = await measure_bandwidth(session, url, RateLimit(1_000_000))
+        assert 0 < found.rate < MAX_RATE / 4
     async with probed(upload=1_000_000) as url:
-        assert 0 < await measure_bandwidth(session, url, RateLimit(0)) < 1_500_000
+        assert 0 < (await measure_bandwidth(session, url, RateLimit(0))).rate < 1_500_000
+
+
+@pytest.mark.parametrize(("upload", "download"), [(500_000, 0), (0, 500_000)])
+async def test_the_limit_of_either_end_is_not_taken_for_the_link(
+    session: ClientSession, upload: int, download: int
+) -> None:
+    """A seeder would then let its layers queue for an origin that no limit applies to."""
+    async with probed(upload) as url:
+        assert (await measure_bandwidth(session, url, RateLimit(download))).is_lower_bound
 
 
 async def test_a_probe_fails_if_the_peer_sends_no_data(session: ClientSession) -> None:
