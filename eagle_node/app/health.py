@@ -168,6 +168,18 @@ class NetworkMonitor:
         return not has_working and count >= _NEIGHBOURS
 
     @property
+    def is_unreachable(self) -> bool:
+        """Whether members keep suspecting this node, and none has connected to its address.
+
+        A full line with a deep queue causes suspicions too, on both of its sides.
+        """
+        own = self._own
+        if own.cluster is None or not own.cluster.is_unreachable:
+            return False
+        checks = (each.check for each in self._known.values())
+        return not any(each.is_reached and each.seen_as == own.host for each in checks)
+
+    @property
     def other_address(self) -> str:
         """An address at which others have reached this node, but not the advertised one; or ""."""
         checks = (each.check for each in self._known.values())
@@ -302,7 +314,7 @@ async def watch_fitness(parts: Parts, cluster: Cluster, network: NetworkMonitor)
         observed = {
             Impairment.CPU: clock.stall_share() >= _STARVED,
             Impairment.DISK: bool(parts.cache.problem),
-            Impairment.NETWORK: network.is_cut_off or cluster.is_unreachable,
+            Impairment.NETWORK: network.is_cut_off or network.is_unreachable,
             Impairment.REGISTRY: bool(parts.registry.health.unusable()),
             Impairment.VIP: cluster.is_vip_link_down,
         }

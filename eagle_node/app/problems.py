@@ -185,9 +185,9 @@ class Problems(Struct, frozen=True, kw_only=True):
                 f"{advertised}which is a loopback address",
                 "set --advertise to an address that other nodes can reach",
             )
-        elif cluster.is_unreachable:
+        elif self.network is not None and self.network.is_unreachable:
             remedy = "correct --advertise, or open the peer port in the firewall (TCP and UDP)"
-            if self.network is not None and (other := self.network.other_address):
+            if other := self.network.other_address:
                 remedy = f"they reach it at {other}: set --advertise {other}"
             yield warning("address", f"{advertised}but other nodes get no answer there", remedy)
 
