@@ -29,6 +29,8 @@ _TCP_INFO = struct.Struct("=4xB19xI92xQQ8xI")
 """``tcpi_backoff``, ``_unacked``, ``_bytes_acked``, ``_bytes_received`` and ``_notsent_bytes``."""
 _DATA_SEGS_IN = struct.Struct("=152xI")
 """``tcpi_data_segs_in``, since Linux 4.6."""
+_PACING = struct.Struct("=104xQ8xQ")
+"""``tcpi_pacing_rate`` and ``_bytes_acked``."""
 _NETLINK_SOCK_DIAG = 4
 _NLM_F_REQUEST = 1
 _DIAG_BY_FAMILY = 20
@@ -62,6 +64,16 @@ class TcpPace(Pace):
 def data_packets_received(connection: socket.socket) -> int:
     """The packets with data that have arrived, also behind a lost one; 0 once it is closed."""
     return _tcp_info(connection, _DATA_SEGS_IN)[0]
+
+
+def path_capacity(connection: socket.socket, seconds: float) -> int | None:
+    """The bytes that a connection's path carries in ``seconds``; None if the kernel does not tell.
+
+    That is congestion control's estimate. It begins as a guess from the round trip, so the result
+    is no more than the other end has acknowledged so far.
+    """
+    rate, acked = _tcp_info(connection, _PACING)
+    return min(int(rate * seconds), acked) if rate else None
 
 
 def _tcp_info(connection: socket.socket, fields: struct.Struct) -> tuple[int, ...]:

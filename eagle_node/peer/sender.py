@@ -19,7 +19,7 @@ from eagle_node.cache.blob_file import BlobFile
 from eagle_node.cache.cache import BlobCache
 from eagle_node.cache.hashes import HASH_SIZE, root_of
 from eagle_node.cache.window import Cursor, Reading
-from eagle_node.common.accepted import TcpPace, host_of, limit_unread_time, unproven
+from eagle_node.common.accepted import TcpPace, host_of, limit_unread_time, path_capacity, unproven
 from eagle_node.common.budget import THREAD_BYTES, current_budget
 from eagle_node.common.buffers import MAX_BATCH, MIN_BATCH_S, Buffer
 from eagle_node.common.errors import EagleError, Overloaded, Unavailable
@@ -45,6 +45,11 @@ _WHOLE_REQUEST_S = 10.0
 _MAX_TEXT = 200
 _BATCH_SIZE = 256 << 10
 """Bytes of a batch if no plan has told the receiver a size, as for a range."""
+_MAX_BATCH_S = 0.25
+"""A batch takes about so long at most, because the receiver passes on nothing before its end. A
+plan knows only the hosts' own links, not a thin line between them that many layers share."""
+_MIN_BATCH = 64 << 10
+"""A path does not limit a batch below this. It is the first batch of a new connection."""
 _SOCKET_BYTES = 10 << 20
 """The buffers of both sockets may take so many bytes at any speed (tcp(7): tcp_wmem, tcp_rmem)."""
 
@@ -256,10 +261,11 @@ class _Upload:
 
     def _batch_size(self, request: Request) -> int:
         """Release 0.2.0 has no records, and takes no larger frames than it has asked for."""
-        planned = min(request.batch_size or _BATCH_SIZE, MAX_BATCH)
-        if not self._connection.codec.has_records:
-            return planned
-        return stream_batch_size(planned, self._sent, monotonic() - self._began_at)
+        size = min(request.batch_size or _BATCH_SIZE, MAX_BATCH)
+        if self._connection.codec.has_records:
+            size = stream_batch_size(size, self._sent, monotonic() - self._began_at)
+        capacity = path_capacity(self._connection.socket, _MAX_BATCH_S)
+        return size if capacity is None else min(size, max(capacity, _MIN_BATCH))
 
     def _send_batch(self, file: BlobFile, cursor: Cursor, size: int, request: Request) -> None:
         """Send the next pieces that are here: at most ``size`` bytes, or one piece."""
