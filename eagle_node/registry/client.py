@@ -35,7 +35,7 @@ from eagle_node.registry.endpoints import (
     with_mirror_links,
     without_ns,
 )
-from eagle_node.registry.files import CHANGED_REMEDY, FileState
+from eagle_node.registry.files import CHANGED_REMEDY, FileState, validator_of
 from eagle_node.registry.health import PullLimits, RegistryHealth
 from eagle_node.registry.names import BlobRef
 from eagle_node.registry.redirects import check_redirect
@@ -56,10 +56,8 @@ from eagle_node.registry.responses import (
     content_length,
     error_for_status,
     is_from_registry,
-    is_other_version,
     manifest_response,
     registry_warnings,
-    validator_of,
     whole_size,
 )
 from eagle_node.registry.servers import MAX_BLOBS, Resource, Servers
@@ -315,9 +313,6 @@ class RegistryClient(RegistryApi):
             may_be_signed = reply.was_redirected or resource.is_client_url
             if reply.status not in (_HEAD_NOT_SIGNED if may_be_signed else _NO_HEAD):
                 await self.raise_for_status(reply, resource, "BLOB_UNKNOWN")
-        return await self._state_by_get(resource)
-
-    async def _state_by_get(self, resource: Resource) -> FileState:
         first_byte = RequestedRange(0, 1)
         async with self.read("GET", resource, first_byte.headers()) as reply:
             size = await self._checked_size(resource, first_byte, reply)
@@ -333,7 +328,9 @@ class RegistryClient(RegistryApi):
         subject = resource.subject
         async with self._servers.get(resource, wanted) as reply:
             size = await self._checked_size(resource, wanted, reply)
-            await self._require_version(resource, reply)
+            version = resource.version
+            if version and not version.accept(reply.headers, was_redirected=reply.was_redirected):
+                raise Unavailable(f"{subject} changed while it was read; {CHANGED_REMEDY}")
             body: ReadInto = reply.read_into
             known = resource.size or self._sizes.get(resource.digest)
             coding = content_coding(reply.headers)
@@ -357,17 +354,6 @@ class RegistryClient(RegistryApi):
             self._sizes[resource.digest] = sum([len(chunk) async for chunk in chunks_of(body)])
         async with self.open(resource, wanted) as stream:
             yield stream
-
-    async def _require_version(self, resource: Resource, reply: Reply) -> None:
-        """Raise `Unavailable` if ``reply`` is of another version, as from a stale edge of a CDN.
-
-        A server may answer a HEAD itself, and leave the GET to a store with other validators. So
-        the reply is accepted if another GET agrees with it.
-        """
-        if is_other_version(resource.validator, reply.headers) and is_other_version(
-            (await self._state_by_get(resource)).validator, reply.headers
-        ):
-            raise Unavailable(f"{resource.subject} changed while it was read; {CHANGED_REMEDY}")
 
     async def _checked_size(
         self, resource: Resource, wanted: RequestedRange, reply: Reply

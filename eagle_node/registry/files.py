@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -18,6 +18,7 @@ from eagle_node.common.dial import NamedBy
 from eagle_node.common.layout import MAX_SIZE
 from eagle_node.common.metrics import Source
 from eagle_node.common.sqlite import AnswerStore, OptionalStore, WriteBehind, row_checksum, tables
+from eagle_node.common.text import escaped
 from eagle_node.common.values import Digest
 from eagle_node.registry.names import BlobRef, Repository, file_name
 
@@ -76,6 +77,38 @@ class Sha256GitBlob(GitBlob, frozen=True):
     oid: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
+def validator_of(headers: Mapping[str, str]) -> str:
+    """``ETag`` or ``Last-Modified``; empty if the server sends neither.
+
+    It is only stored and compared. Bytes that are not UTF-8 (RFC 9110 section 8.8.3) are escaped.
+    """
+    return escaped(headers.get("ETag", "").strip() or headers.get("Last-Modified", "").strip())
+
+
+class FileVersion:
+    """The version of a file that all responses of one download must have. No digest proves it.
+
+    It is that of the HEAD. But a server may answer a HEAD itself, and redirect the GET to a store
+    with other validators. Then it is that of the first GET.
+    """
+
+    def __init__(self, validator: str) -> None:
+        """``validator`` is the `validator_of` the HEAD."""
+        self._validator = validator
+        self._has_begun = False
+
+    def accept(self, headers: Mapping[str, str], *, was_redirected: bool) -> bool:
+        """False if a response contradicts it, by weak comparison (RFC 9110 section 8.8.3.2)."""
+        if not self._has_begun and (was_redirected or not self._validator):
+            self._validator = validator_of(headers)
+        name = "Last-Modified" if self._validator.endswith(" GMT") else "ETag"
+        found = escaped(headers.get(name, "").strip()).removeprefix("W/")
+        if found and self._validator and found != self._validator.removeprefix("W/"):
+            return False
+        self._has_begun = True
+        return True
+
+
 @dataclass(frozen=True, slots=True)
 class FileRef:
     """A file on a web server. The server is configured like a registry."""
@@ -88,8 +121,8 @@ class FileRef:
     """Where the requesting client runs. It limits the addresses of unconfigured servers."""
     git_blob: GitBlob | None = None
     """What its content must be, if a hub has told that."""
-    validator: str = field(default="", compare=False, repr=False)
-    """The `FileState.validator` of the version to read; empty for any version."""
+    version: FileVersion | None = field(default=None, compare=False, repr=False)
+    """The one that a download reads; None for any."""
 
     @property
     def path(self) -> str:

@@ -24,7 +24,7 @@ from eagle_node.common.errors import (
     Unverifiable,
 )
 from eagle_node.common.metrics import Source
-from eagle_node.common.text import escaped, printable
+from eagle_node.common.text import printable
 from eagle_node.common.threads import start_thread
 from eagle_node.common.values import Digest, digest_of, looks_like_digest, parse_digest
 from eagle_node.registry.health import parse_retry_after
@@ -127,21 +127,6 @@ def content_length(headers: Mapping[str, str]) -> int | None:
     """The ``Content-Length``. None if it is missing or malformed."""
     text = headers.get("Content-Length", "").strip()
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= 19 else None
-
-
-def validator_of(headers: Mapping[str, str]) -> str:
-    """``ETag`` or ``Last-Modified``; empty if the server sends neither.
-
-    It is only stored and compared. Bytes that are not UTF-8 (RFC 9110 section 8.8.3) are escaped.
-    """
-    return escaped(headers.get("ETag", "").strip() or headers.get("Last-Modified", "").strip())
-
-
-def is_other_version(validator: str, headers: Mapping[str, str]) -> bool:
-    """Whether a response contradicts a `validator_of`, by weak comparison (RFC 9110 8.8.3.2)."""
-    name = "Last-Modified" if validator.endswith(" GMT") else "ETag"
-    found = escaped(headers.get(name, "").strip())
-    return bool(validator and found) and found.removeprefix("W/") != validator.removeprefix("W/")
 
 
 def whole_size(

@@ -36,6 +36,7 @@ from eagle_node.registry.endpoints import (
     LOOP_HEADER,
     RegistryEndpoint,
 )
+from eagle_node.registry.files import FileVersion
 from eagle_node.registry.health import RegistryHealth
 from eagle_node.registry.names import READ_METHODS, REFERRERS_TAG, BlobRef, Repository
 from eagle_node.registry.responses import (
@@ -71,8 +72,7 @@ class Resource(Struct, frozen=True):
     """Whether a client supplied the URL, which may be signed for GET only."""
     size: int | None = None
     """Its size, if that is known already."""
-    validator: str = ""
-    """That of the version which a GET must have, if no digest proves it."""
+    version: FileVersion | None = None
     may_be_html: bool = False
     """Whether its name is that of a web page, so that such a response is no login page."""
     quota: str = ""

@@ -46,6 +46,7 @@ from eagle_node.registry.files import (
     FileRef,
     FileState,
     FileStore,
+    FileVersion,
     SmallFile,
 )
 from eagle_node.registry.images import ManifestContent, manifest_content
@@ -258,7 +259,7 @@ class FileResolver:
         if file.git_blob and 0 < state.size <= MAX_BODY:
             return await self._fetch_small(file, credentials, state.size)
         if file.git_blob is None:
-            file = replace(file, validator=state.validator)
+            file = replace(file, version=FileVersion(state.validator))
         async with _Spool(self._cache, file, state.size) as spool:
             try:
                 digest = await self._read(file, credentials, state.size, spool.copy_from)

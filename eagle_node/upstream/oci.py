@@ -82,8 +82,9 @@ class OciUpstream(Struct, frozen=True):
         is_referrers = path.rsplit("/", 2)[1] == "referrers"
         # oras takes NAME_UNKNOWN for a missing repository, and would not look for the tag.
         not_found = "UNSUPPORTED" if is_referrers else "NAME_UNKNOWN"
+        quota = f"lists of {query.repository.name}"
         resource = Resource(
-            query.repository, query.path, str(query), query.credentials, quota="lists"
+            query.repository, query.path, str(query), query.credentials, quota=quota
         )
         try:
             async with self.client.read("GET", resource, {}) as reply:

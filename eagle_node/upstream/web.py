@@ -57,9 +57,9 @@ class WebUpstream(Struct, frozen=True):
 
 def _resource(name: Name, credentials: Credentials) -> Resource:
     if isinstance(name, FileRef):
-        subject, digest, validator = f"file {name}", "", name.validator
+        subject, digest, version = f"file {name}", "", name.version
     else:
-        subject, digest, validator = f"blob {name}", name.digest, ""
+        subject, digest, version = f"blob {name}", name.digest, None
     return Resource(
         name.repository,
         name.url_path,
@@ -67,5 +67,5 @@ def _resource(name: Name, credentials: Credentials) -> Resource:
         credentials,
         digest,
         is_client_url=True,
-        validator=validator,
+        version=version,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import zlib
+from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -17,7 +18,6 @@ from eagle_node.registry.files import FileRef, FileState
 from eagle_node.registry.images import parse_image, resolve_image
 from eagle_node.registry.names import BlobRef, Repository
 from eagle_node.registry.responses import MAX_MANIFEST, OCI_INDEX, RequestedRange
-from eagle_node.registry.servers import Resource
 from eagle_node.registry.transport import USER_AGENT
 from eagle_node.upstream.web import WebUpstream
 from tests.integration.content import documents
@@ -34,6 +34,8 @@ from tests.integration.registry.builders import (
     respond,
     well_behaved,
 )
+from tests.support import http
+from tests.support.node import eagle_node
 from tests.support.origin import NAME
 
 SIZE = len(CONTENT)
@@ -157,15 +159,23 @@ async def test_a_rate_limit_blocks_only_its_repository(servers: Servers) -> None
         assert len(origin.requests) == requests
 
 
-async def test_a_rate_limit_of_lists_blocks_no_pull(servers: Servers) -> None:
-    origin, client = await servers.connect(respond(429, {"Retry-After": "600"}))
-    path = f"/v2/{BLOB.repository.name}/tags/list"
-    tags = Resource(BLOB.repository, path, "tags", ANONYMOUS, quota="lists")
-    async with client.read("GET", tags, {}) as reply:
-        assert reply.status == 429
-    with pytest.raises(Denied):
-        await check(client)
-    assert len(origin.requests) == 2
+async def test_a_rate_limit_of_a_list_blocks_no_pull_and_no_other_repository(
+    tmp_path: Path,
+) -> None:
+    async def handle(request: web.Request) -> web.StreamResponse:
+        if request.path == "/v2/busy/tags/list":
+            return web.Response(status=429, headers={"Retry-After": "600"})
+        if "/blobs/" in request.path:
+            return web.Response(body=CONTENT)
+        return web.json_response({"name": "other", "tags": ["v1"]})
+
+    paths = ("busy/tags/list", f"busy/blobs/{BLOB.digest}", "other/tags/list")
+    async with (
+        http.web_server(web.get("/{path:.*}", handle)) as url,
+        eagle_node(tmp_path, f"--registry={NAME}={url}") as node,
+    ):
+        answers = [await http.get(f"{node.proxy_url}/v2/{each}?ns={NAME}") for each in paths]
+    assert [each.status for each in answers] == [429, 200, 200]
 
 
 async def test_a_wait_until_a_date_counts_from_the_registrys_clock(servers: Servers) -> None:

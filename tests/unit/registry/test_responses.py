@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from eagle_node.common.errors import Denied, DigestMismatch, Unavailable, Unverifiable
 from eagle_node.common.values import digest_of
+from eagle_node.registry.files import validator_of
 from eagle_node.registry.names import oci_error
 from eagle_node.registry.responses import (
     ANY,
@@ -25,7 +26,6 @@ from eagle_node.registry.responses import (
     error_for_status,
     is_same_response,
     manifest_response,
-    validator_of,
     whole_size,
 )
 
