@@ -93,13 +93,13 @@ class BlobStore:
     async def look_up(self, digest: Digest, origins: Sequence[Origin]) -> Lookup:
         """Look for a blob that came from one of ``origins``, whose permission opens it.
 
-        The store gets as much time as a registry before its ping, and less once it is silent. It
-        gets more while its own bytes fill the link. A lookup that is not done by then goes on.
+        The store gets as much time as a registry before its ping, and more while its own bytes fill
+        the link. It gets less once it is silent. A lookup that is not done by then goes on.
         """
         lookup = self._tasks.spawn(self._find(digest, origins), name="blob-store-lookup")
         with suppress(TimeoutError):
-            wait_s = MIN_WAIT_S if self._is_silent else PING_AFTER_S
-            async with clock.timeout(wait_s, unless=self._is_sending, max_s=2 * _CHUNK_S):
+            wait_s, max_s = (MIN_WAIT_S, 0.0) if self._is_silent else (PING_AFTER_S, 2 * _CHUNK_S)
+            async with clock.timeout(wait_s, unless=self._is_sending, max_s=max_s):
                 await asyncio.wait([lookup])
         if not lookup.done():
             self._is_silent = True
