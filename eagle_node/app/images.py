@@ -513,8 +513,9 @@ class CachedImages(Struct, frozen=True):
         if len(dropped) < len(free):
             raise ApiError(f"{freed}; the rest is being read: try again later", status=409)
         if self.cache.space.undeleted.intersection(dropped):
-            why = "its files cannot be deleted, so it is back after a restart"
-            raise ApiError(f"{image.name}: {why}; repair the cache's disk", status=409)
+            why = "its files cannot be deleted"
+            remedy = "repair the cache's disk, restart the node, and evict it again"
+            raise ApiError(f"{image.name}: {why}; {remedy}", status=409)
         self.images.forget(image.name)
         stay = f"; other images need {shared} of its layers" if shared else ""
         return f"evicted, {freed}{stay}"

@@ -90,7 +90,7 @@ class ImportService(Struct, frozen=True, kw_only=True):
         log.info("import %s: it is removed", name)
         text = "removed"
         if failed := await self._publish(f"the removal of {name}"):
-            text += f"; {format_names([each.name for each in failed])} will learn that later"
+            text += f"; not stored yet by {format_names([each.name for each in failed])}"
         return schema.ImageAction(image=name, action="remove", text=text)
 
     async def upload(self, body: StreamReader) -> schema.Imports:

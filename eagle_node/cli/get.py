@@ -287,13 +287,13 @@ class _GetCommand:
         """Raise `NoSpace` if blobs that were only for the cache have merely passed through it."""
         if self._out is not None or not is_api_of_proxy(self._arguments):
             return
-        listed = {each.digest for each in await self._node_blobs() or ()}
+        listed = {each.digest for each in await self._node_blobs() or () if each.complete}
         for digest, size in blobs.items():
             if size and digest not in listed:
                 found = await self._node_blobs(digest)  # pages shift while the cache changes
                 if found is None:
                     return
-                if not found:
+                if not any(each.have_bytes == size for each in found):
                     remedy = "make room on its disk, raise its --cache-size, or keep fewer images"
                     raise NoSpace(f"the node's cache has not kept {digest}; {remedy}")
 

@@ -307,4 +307,4 @@ def _print(imported: schema.Imports, *, as_json: bool) -> None:
         if each.omitted_platforms:
             print(f"  not imported: {', '.join(each.omitted_platforms)}")
     if imported.unaware:
-        print(f"these nodes will learn of it later: {', '.join(imported.unaware)}")
+        print(f"these nodes have not stored it yet: {', '.join(imported.unaware)}")

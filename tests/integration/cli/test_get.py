@@ -184,8 +184,13 @@ class FileServer:
         self.status = 200
         self.gets = 0
         self.url = ""
+        self.etag_prefix = ""
         self.next_gets: list[Callable[[web.Request], Awaitable[web.StreamResponse]]] = []
         """They answer in its place, once each."""
+
+    @property
+    def etag(self) -> str:
+        return f'"{self.etag_prefix}{digest_of(self.content)[-12:]}"'
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         self.gets += request.method == "GET"
@@ -193,8 +198,7 @@ class FileServer:
             return await self.next_gets.pop(0)(request)
         if self.is_private and request.headers.get("Authorization") != "Bearer me":
             return web.Response(status=401)
-        etag = f'"{digest_of(self.content)[-12:]}"'
-        return web.Response(status=self.status, body=self.content, headers={"ETag": etag})
+        return web.Response(status=self.status, body=self.content, headers={"ETag": self.etag})
 
 
 @pytest.fixture
@@ -268,43 +272,39 @@ async def test_later_downloads_must_match_the_first(tmp_path: Path, server: File
     assert b"Signature" not in recorded
 
 
-@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(
+    ("is_resumed", "is_redirected"), [(False, False), (True, False), (True, True)]
+)
 async def test_a_stale_edge_of_a_cdn_gets_no_byte_into_a_file(
-    tmp_path: Path, server: FileServer, is_resumed: bool
+    tmp_path: Path, server: FileServer, is_resumed: bool, is_redirected: bool
 ) -> None:
+    """The store behind the redirect has other ETags than the server that answers the HEAD."""
+    edge = FileServer() if is_redirected else server
+    edge.content = server.content
+    edge.etag_prefix = "store" if is_redirected else ""
+
+    async def redirect(_: web.Request) -> web.StreamResponse:
+        raise web.HTTPFound(f"{store_url}/object")
+
     async def cut(request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse(headers={"Content-Length": str(len(server.content))})
+        headers = {"Content-Length": str(len(edge.content)), "ETag": edge.etag}
+        response = web.StreamResponse(headers=headers)
         await response.prepare(request)
-        await response.write(server.content[:MIB])
+        await response.write(edge.content[:MIB])
         response.force_close()
         return response
 
     async def stale(_: web.Request) -> web.StreamResponse:
-        return web.Response(body=bytes(len(server.content)), headers={"ETag": '"former"'})
+        return web.Response(body=bytes(len(edge.content)), headers={"ETag": '"former"'})
 
-    server.next_gets = [cut, stale] if is_resumed else [stale]
-    async with eagle_node(tmp_path / "a", *allowing(server.url)) as node:
-        assert (await get(node, server.url, tmp_path / "x"))["digest"] == digest_of(server.content)
-    assert not server.next_gets
-
-
-@pytest.mark.parametrize("is_redirected", [False, True])
-async def test_a_get_may_always_have_another_etag_than_a_head(
-    tmp_path: Path, server: FileServer, is_redirected: bool
-) -> None:
-    async def redirect(_: web.Request) -> web.StreamResponse:
-        raise web.HTTPFound(f"{store_url}/object")
-
-    async def store(_: web.Request) -> web.StreamResponse:
-        return web.Response(body=server.content, headers={"ETag": '"md5"'})
-
-    server.next_gets = [redirect if is_redirected else store] * 9
+    server.next_gets = [redirect] * 9
+    edge.next_gets = [cut, stale, stale] if is_resumed else [stale, stale]
     async with (
-        http.web_server(web.get("/object", store)) as store_url,
+        http.web_server(web.get("/object", edge.serve)) as store_url,
         eagle_node(tmp_path / "a", *allowing(server.url), *allowing(store_url)) as node,
     ):
         assert (await get(node, server.url, tmp_path / "x"))["digest"] == digest_of(server.content)
-    assert server.gets <= 2, "one of them asks for one byte"
+    assert not edge.next_gets
 
 
 async def test_the_digest_of_one_wrong_response_ends_with_its_cached_bytes(
@@ -429,13 +429,14 @@ async def test_an_image_that_exceeds_the_cache_can_only_go_to_a_file(
         assert (await get(node, IMAGE, tmp_path / "app"))["size"] == image.size
 
 
-async def test_an_image_is_not_reported_as_cached_on_a_full_disk(
-    tmp_path: Path, image: Image
-) -> None:
-    async with site(tmp_path, image=image) as here:
+@pytest.mark.parametrize("size", [MIB, 20 * MIB])
+async def test_a_blob_is_not_reported_as_cached_on_a_full_disk(tmp_path: Path, size: int) -> None:
+    """The window of the larger one stays in memory for a while."""
+    async with scripted_site(tmp_path) as here:
+        blob = f"{NAME}/{REPOSITORY}@{here.registry.add_random(size)}"
         node = await here.node("a", "--cache-reserve=1000TB")
         with pytest.raises(CommandFailed, match="the node's cache has not kept sha256:"):
-            await run(command(node, IMAGE, "--format=cache"))
+            await run(command(node, blob, "--blob", "--format=cache"))
 
 
 async def test_a_file_of_unknown_size_is_not_reported_as_cached_if_it_exceeds_the_cache(
