@@ -318,8 +318,9 @@ async def _check_config_error(host: Machine) -> None:
 
 async def _check_pending_data_dir(host: Machine) -> None:
     """The command would look for the node's replicas and its id in the wrong directory."""
-    environment = "EAGLE_NODE_DATA_DIR=/var/lib/elsewhere"
-    assert "runs on another data-dir" in await host.refuses("env", environment, NAME, "leave")
+    drop_in = write(host.root / "etc/eagle-node/conf.d/moved.toml", 'data-dir = "/var/lib/moved"')
+    assert "runs on another data-dir" in await host.refuses(NAME, "leave")
+    drop_in.unlink()
 
 
 async def _check_own_key_file(host: Machine) -> None:
