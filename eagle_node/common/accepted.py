@@ -70,10 +70,10 @@ def path_capacity(connection: socket.socket, seconds: float) -> int | None:
     """The bytes that a connection's path carries in ``seconds``; None if the kernel does not tell.
 
     That is congestion control's estimate. It begins as a guess from the round trip, so the result
-    is no more than the other end has acknowledged so far.
+    is at most twice what the other end has acknowledged so far.
     """
     rate, acked = _tcp_info(connection, _PACING)
-    return min(int(rate * seconds), acked) if rate else None
+    return min(int(rate * seconds), 2 * acked) if rate else None
 
 
 def _tcp_info(connection: socket.socket, fields: struct.Struct) -> tuple[int, ...]:

@@ -48,8 +48,6 @@ _BATCH_SIZE = 256 << 10
 _MAX_BATCH_S = 0.25
 """A batch takes about so long at most, because the receiver passes on nothing before its end. A
 plan knows only the hosts' own links, not a thin line between them that many layers share."""
-_MIN_BATCH = 64 << 10
-"""A path does not limit a batch below this. It is the first batch of a new connection."""
 _SOCKET_BYTES = 10 << 20
 """The buffers of both sockets may take so many bytes at any speed (tcp(7): tcp_wmem, tcp_rmem)."""
 
@@ -265,7 +263,7 @@ class _Upload:
         if self._connection.codec.has_records:
             size = stream_batch_size(size, self._sent, monotonic() - self._began_at)
         capacity = path_capacity(self._connection.socket, _MAX_BATCH_S)
-        return size if capacity is None else min(size, max(capacity, _MIN_BATCH))
+        return size if capacity is None else min(size, capacity)
 
     def _send_batch(self, file: BlobFile, cursor: Cursor, size: int, request: Request) -> None:
         """Send the next pieces that are here: at most ``size`` bytes, or one piece."""
