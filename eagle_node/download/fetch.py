@@ -410,7 +410,8 @@ class _Fetch:
             return True
         if (header := self._roots.header) is None:
             return False
-        if len(file.layout.segments) <= 1:  # a small blob needs no plan
+        is_small = len(file.layout.segments) <= 1
+        if is_small and self._peers.own_node.is_in_zone(header.node.node_id):  # it needs no plan
             self._choice.note_plan(())
             return True
         if self._plan is None:

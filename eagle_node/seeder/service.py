@@ -69,6 +69,9 @@ from eagle_node.registry.responses import Manifest
 from eagle_node.tracker.messages import PeerAddress, address_of
 
 log = logging.getLogger(__name__)
+_MAX_REMOTE_BODY = 16 << 10
+"""The largest blob in a reply to another zone. A reply shows no progress and cannot be passed on
+before its end, so many large ones on a thin line would time out. A plan sends those."""
 _BODY_COPIES = 3
 """Memory for a blob in a header, in blobs: its bytes, and their base64 in a connection's buffer."""
 _TRANSFER_S = SILENCE_S + HEARTBEAT_S
@@ -231,7 +234,9 @@ class RootService:
             if self._prefetcher is not None:
                 self._prefetcher.requested(blob.digest)
             wanted = _wanted(call, opened.file)
-            has_body = call.accepts_body and is_whole and 0 < opened.file.size <= MAX_BODY
+            has_body = (
+                call.accepts_body and is_whole and 0 < opened.file.size <= self._max_body(call)
+            )
             if has_body and (near := await self._in_callers_zone(call, opened.file, is_cached)):
                 yield near
                 return
@@ -242,6 +247,9 @@ class RootService:
             async with aclosing(answer) as replies:
                 async for reply in replies:
                     yield reply
+
+    def _max_body(self, call: FetchCall) -> int:
+        return MAX_BODY if self._own_node.is_in_zone(call.node_id) else _MAX_REMOTE_BODY
 
     def _fetches_from_origin(self, request: BlobRequest) -> bool:
         """Whether the whole blob is on its way into the cache from the request's origin.

@@ -104,14 +104,18 @@ async def test_an_image_crosses_a_border_once_and_only_if_it_is_asked_for_there(
         await until_value(borders, lambda found: found == expected)
 
 
-async def test_many_layers_at_once_cross_a_thin_line_once(tmp_path: Path) -> None:
-    """A batch that suits the hosts' own links would take so long that children leave the parent."""
+@pytest.mark.parametrize(("size", "line"), [(MIB, LINE), (240 * KIB, LINE // 4)])
+async def test_many_layers_at_once_cross_a_thin_line_once(
+    tmp_path: Path, size: int, line: int
+) -> None:
+    """A large batch, or a blob in a reply, would take so long that the other host stops waiting."""
     as_installed = "--source-timeout=3"
     async with zones(tmp_path, {"a": ["origin", "a1"], "b": ["b1", "b2"]}, as_installed) as here:
         near, *far = await start(here, ["a1"], ["b1", "b2"])
         await until_measured(here, [near, *far])
-        image = await pushed(here, "image", [MIB] * 18)
+        image = await pushed(here, "image", [size] * 18)
         await pull_image(near, image)
+        await here.net.shape("zone:b", line)
 
         before = (await here.net.traffic())["zone:b"].received_payload
         await asyncio.gather(*(pull_blob(n, each.digest) for each in image.layers for n in far))
