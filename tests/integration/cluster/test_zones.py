@@ -225,7 +225,7 @@ async def test_new_trackers_keep_the_nearest_zone_if_another_is_only_a_little_fa
     async with zones(tmp_path, {"o": ["origin"], "a": ["a1", "a2"], "b": ["b1"]}) as here:
         *trackers, reader = await start(here, ["a1", "b1"], ["a2"], reader="a2")
         await until_measured(here, [*trackers, reader])
-        await here.net.shape("zone:a", 3 * LINE // 4)
+        await here.net.shape("zone:a", LINE)  # the reader's own download slows its probe
         for each in trackers:
             await each.restart()
             await until_elected([*trackers, reader])
