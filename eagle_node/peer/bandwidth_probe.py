@@ -117,9 +117,9 @@ async def measure_bandwidth(session: ClientSession, url: str, download: RateLimi
     except (ClientError, OSError) as error:
         raise Unavailable(f"node {url} sends no probe: {error_text(error)}") from error
     rate = max(1, int(counted / max(_MIN_S, took)))
-    limits = [download.rate]
+    limits: list[float] = [download.rate]
     with suppress(ValueError):
-        limits.append(int(answer.headers.get(_LIMIT_HEADER, "")))
+        limits.append(float(answer.headers.get(_LIMIT_HEADER, "")))
     is_limited = any(counted + _BURST >= _REPORTED * each * took for each in limits if each)
     return Bandwidth(rate, is_lower_bound=is_limited or rate >= _REPORTED * MAX_RATE)
 

@@ -15,6 +15,7 @@ from eagle_node.common.tasks import RateLimit, background
 from eagle_node.peer.bandwidth_probe import (
     MAX_RATE,
     PROBE_PATH,
+    PROBE_SIZE,
     BandwidthProbe,
     measure_bandwidth,
     serve_probes,
@@ -60,6 +61,15 @@ async def test_the_limit_of_either_end_is_not_taken_for_the_link(
     """A seeder would then let its layers queue for an origin that no limit applies to."""
     async with probed(upload) as url:
         assert (await measure_bandwidth(session, url, RateLimit(download))).is_lower_bound
+
+
+@pytest.mark.parametrize("limit", ["", "none", "9" * 400], ids=["empty", "word", "huge"])
+async def test_a_malformed_limit_fails_no_probe(session: ClientSession, limit: str) -> None:
+    async def send(_: web.Request) -> web.Response:
+        return web.Response(body=bytes(PROBE_SIZE), headers={"Eagle-Upload-Limit": limit})
+
+    async with http.web_server(web.get(PROBE_PATH, send)) as url:
+        assert (await measure_bandwidth(session, url, RateLimit(0))).rate > 0
 
 
 async def test_a_probe_fails_if_the_peer_sends_no_data(session: ClientSession) -> None:
