@@ -58,7 +58,10 @@ def leave(arguments: argparse.Namespace) -> Exit:
 
 
 def uninstall(arguments: argparse.Namespace) -> Exit:
-    """Take back all that this program has done to the host, also with a broken configuration."""
+    """Take back all that this program has done to the host.
+
+    With a broken configuration, that needs a stopped node or ``--keep-data``.
+    """
     files = ConfigFiles(arguments.config)
     _require_root(files)
     config = _config_or_defaults(files, keeps_data=arguments.keep_data)
